@@ -17,14 +17,9 @@ from patterns.errors import RemoteError
 from patterns.request_reply import HEADER, HEADER_BYTES, NO_REALM, SIGNATURE, VERSION, request_id_of
 
 FRAME_MAX_BYTES: Final = MESSAGE_MAX_BYTES + FRAMES_MAX_BYTES
-#: A link must carry one fragment within each heartbeat timeout.
-FRAGMENT_BYTES: Final = 64 << 10
-#: Large fragments cost far less CPU time. They are used for _FAST_S after a frame of at least _MEASURED_BYTES
-#: has crossed the link at _FAST_BYTES_PER_S, which leaves room for the link to become ten times slower.
-_FAST_FRAGMENT_BYTES: Final = (4 << 20) + FRAMES_MAX_BYTES
-_MEASURED_BYTES: Final = 256 << 10
-_FAST_BYTES_PER_S: Final = 10e6
-_FAST_S: Final = 2.0
+#: A link must carry one fragment within each heartbeat timeout, however fast it was a moment ago. This
+#: size needs about 30 kB/s. Smaller fragments cost more CPU time.
+FRAGMENT_BYTES: Final = 128 << 10
 
 #: The data frame of the identification request and of its reply.
 OFFER: Final = b"channel"
@@ -32,16 +27,13 @@ OFFER: Final = b"channel"
 ALIVE: Final = b"alive"
 CLOSING: Final = b"closing"
 CONFIRMED: Final = b"confirmed"
-#: A sender measures the link with a PING after a large frame, which the peer answers with PONG.
-PING: Final = b"ping"
-PONG: Final = b"pong"
 
 #: A fragment's offset, and the size of the whole frame.
 _POSITION: Final = struct.Struct(">II")
 #: The shortest interval between two ALIVE notices.
 _ALIVE_S: Final = 0.25
 #: A closing server stops waiting for the confirmation of a client that is silent for this long.
-_SILENT_S: Final = 2.0
+_SILENT_S: Final = 4.0
 
 #: A frame, or its consecutive parts. A large frame is sent from its parts without joining them.
 Parts = bytes | list[bytes]
@@ -90,30 +82,27 @@ class Channel:
         self._has_sent = True
         self._unconfirmed = 0
         self._silent_at = -inf
-        self._pong_due_at: float | None = None
-        self._fast_until = -inf
 
-    def send(self, frame: Parts, now: float = 0.0) -> list[Message]:
-        """Return the messages that carry a request or reply frame."""
+    def send(self, frame: Parts, *, in_one_message: bool = False) -> list[Message]:
+        """Return the messages that carry a request or reply frame.
+
+        Sending a `Split` `in_one_message` costs less CPU time, but a slow link then looks like a dead peer.
+        """
         self._has_sent = True
         parts = _listed(frame)
         size = sum(map(len, parts))
         if size <= FRAGMENT_BYTES:
             return [Message(b"".join(parts))]
         _reuse_large_blocks()
-        step = _FAST_FRAGMENT_BYTES if now < self._fast_until else FRAGMENT_BYTES
-        if isinstance(frame[-1], Split) and size <= step:
-            messages = [Message(b"".join(parts[:-1]), parts[-1])]
-        else:
-            messages, offset = [], 0
-            for part in parts:
-                for at in range(0, len(part), step):
-                    header = self._header + _POSITION.pack(offset + at, size)
-                    messages.append(Message(header, memoryview(part)[at : at + step]))
-                offset += len(part)
-        if size >= _MEASURED_BYTES and self._pong_due_at is None and now > self._fast_until - _FAST_S / 2:
-            self._pong_due_at = now + size / _FAST_BYTES_PER_S
-            messages.append(Message(self._header, PING))
+        start, end = b"".join(parts[:-1]), parts[-1]
+        if in_one_message and isinstance(frame[-1], Split):
+            return [Message(start, end)]
+        messages, offset = [], 0
+        for part in (start, end):
+            for at in range(0, len(part), FRAGMENT_BYTES):
+                header = self._header + _POSITION.pack(offset + at, size)
+                messages.append(Message(header, memoryview(part)[at : at + FRAGMENT_BYTES]))
+            offset += len(part)
         return messages
 
     def receive(
@@ -127,7 +116,7 @@ class Channel:
         whole: bytes | None = frame
         if data is not None and has_channel_header(frame):
             if len(frame) == HEADER_BYTES:
-                return None, self._on_notice(data, now)
+                return None, self._on_notice(data)
             whole = self._assemble(frame[HEADER_BYTES:], data)
         elif data is not None:
             _reuse_large_blocks()
@@ -149,15 +138,10 @@ class Channel:
         """Return True if a live peer has not yet confirmed that everything before CLOSING has arrived."""
         return self._unconfirmed > 0 and now < self._silent_at
 
-    def _on_notice(self, notice: bytes | memoryview, now: float) -> Message | None:
+    def _on_notice(self, notice: bytes | memoryview) -> Message | None:
         if notice == CLOSING:
             self.is_closing = True
             return Message(self._header, CONFIRMED)
-        if notice == PING:
-            return Message(self._header, PONG)
-        if notice == PONG and self._pong_due_at is not None:
-            self._fast_until = now + _FAST_S if now < self._pong_due_at else -inf
-            self._pong_due_at = None
         if notice == CONFIRMED:
             self._unconfirmed -= 1
         return None

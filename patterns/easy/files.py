@@ -19,10 +19,12 @@ Built on `patterns/easy/service.py`.
 
 import asyncio
 import os
+import re
 import time
 import weakref
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import MethodType
 from typing import BinaryIO, Final
@@ -42,6 +44,8 @@ _FIRST_BYTES: Final = 256 << 10
 #: The intended duration of a request, and the limit on the growth from one request to the next.
 _REQUEST_S: Final = 1.0
 _GROWTH_MAX: Final = 16
+#: After this wait for a chunk, the link counts as slower, and small requests replace the pending ones.
+_OVERDUE_S: Final = 3.0
 #: How many times a chunk request is retried after a server died or rejected it.
 _RETRIES: Final = 10
 
@@ -134,6 +138,7 @@ async def fetch_async(
         size, changed_ns = await client.call("look", name)
         # The name includes mtime and size, so a partial download of another version is never resumed.
         part = to.with_name(f"{to.name}.{changed_ns:x}-{size:x}.part")
+        _remove_other_parts(to, part)
         with part.open("ab") as file, PARENT_ONLY.file(file.fileno()):
             if not try_lock_path(file.fileno(), part):
                 raise BlockingIOError(f"another download of {name!r} to {to} is in progress")
@@ -146,23 +151,43 @@ async def fetch_async(
     return to
 
 
+def _remove_other_parts(to: Path, current: Path) -> None:
+    """Remove the partial downloads of other versions of `to`, unless they are in use."""
+    pattern = re.compile(re.escape(to.name) + r"\.[0-9a-f]{15,16}-([0-9a-f]+)\.part")
+    for part in to.parent.glob("*.part"):
+        if part != current and (match := pattern.fullmatch(part.name)):
+            # A file that has vanished or belongs to another user must not fail this download.
+            with suppress(OSError), part.open("rb+") as file:
+                # A complete file is unlocked just before it gets its final name.
+                if part.stat().st_size < int(match[1], 16) and try_lock_path(file.fileno(), part):
+                    part.unlink()
+
+
 async def _receive(
     client: _FileClient, name: str, changed_ns: int, offset: int, size: int, file: BinaryIO
 ) -> None:
     """Append the rest of a download to `file`, in requests whose length follows the speed of the link."""
     next_bytes = _FIRST_BYTES
-    pending: deque[tuple[asyncio.Task[bytes], float]] = deque()
+    pending: deque[tuple[asyncio.Task[bytes], int, float]] = deque()
     try:
         while offset < size or pending:
             while offset < size and len(pending) < client.requests_max:
                 length = min(next_bytes, client.read_max_bytes, size - offset)
                 call = client.call("read", name, changed_ns, offset, length)
-                pending.append((asyncio.create_task(call), time.perf_counter()))
+                pending.append((asyncio.create_task(call), length, time.perf_counter()))
                 offset += length
-            task, sent_at = pending.popleft()
-            written = file.write(await task)
+            task, length, sent_at = pending[0]
+            await asyncio.wait([task], timeout=_OVERDUE_S if length > _READ_MIN_BYTES else None)
+            if not task.done():
+                while pending:
+                    task, length, _ = pending.pop()
+                    task.cancel()
+                    offset -= length
+                next_bytes = _READ_MIN_BYTES
+                continue
+            written = file.write(pending.popleft()[0].result())
             growth = min(_REQUEST_S / (time.perf_counter() - sent_at), _GROWTH_MAX)
             next_bytes = max(int(written * growth), _READ_MIN_BYTES)
     finally:
-        for task, _ in pending:
+        for task, _, _ in pending:
             task.cancel()

@@ -93,7 +93,10 @@ class Waiter:
         else:
             raise TimeoutError
         if self._error is not None:
-            raise self._error
+            try:
+                raise self._error
+            finally:
+                self._error = None  # a reference cycle would keep the caller's arguments in memory
         return self._value
 
 
@@ -195,8 +198,7 @@ class Links:
         if link.stands:
             _, header = self._requester.request(b"", _Pending(endpoint, reply), deadline)
             frame = [header, *body] if isinstance(body, list) else [header, body]
-            channel, now = link.channel, time.monotonic()
-            for message in [Message(joined(frame))] if channel is None else channel.send(frame, now):
+            for message in [Message(joined(frame))] if link.channel is None else link.channel.send(frame):
                 self._calls.send(self._sockets[endpoint], *message)
         else:
             self._requester.request(b"", _Pending(endpoint, reply), 0.0)

@@ -78,10 +78,12 @@ class Listener(Service):
         """Return False if the server is closing, and has no way to make this client stop sending work."""
         return not self._drain.has_begun or self.clients.get(peer) is not None
 
-    def send(self, peer: bytes, frame: Parts, data: bytes | memoryview | None = None) -> None:
+    def send(
+        self, peer: bytes, frame: Parts, data: bytes | memoryview | None = None, in_one_message: bool = False
+    ) -> None:
         channel = self.clients.get(peer)
         if channel is not None and data is None:
-            for message in channel.send(frame, time.monotonic()):
+            for message in channel.send(frame, in_one_message=in_one_message):
                 self._transmit(peer, *message)
         elif self._transmit(peer, joined(frame), data):
             self._delivered_at = time.monotonic() + _UNCONFIRMED_S

@@ -134,7 +134,9 @@ class _ServiceIO:
         if not self._calls[peer]:
             del self._calls[peer]
         _, head = self._router.replier.resolve(token, self._head(peer, kind, is_refused=False))
-        self._router.send(peer, [head, outcome])
+        # A download that sends timed calls recovers from a slower link by asking for smaller chunks.
+        is_download = self._kind is Kind.FILES and kind == _TIMED_CALL
+        self._router.send(peer, [head, outcome], in_one_message=is_download)
 
     def _head(self, peer: bytes, kind: bytes, *, is_refused: bool) -> bytes:
         # Allow twice the concurrency, so that the next call is already queued when one finishes.
@@ -213,6 +215,7 @@ class _ClientIO:
         self.clock_offsets: dict[str, float] = {}
         """How far each service's clock is ahead. The delay of a reply can only make this too low."""
         self._avoided: set[str] = set()
+        self._paused: set[str] = set()
         self._links: Links
 
     def open(self, loop: Loop) -> None:
@@ -227,7 +230,7 @@ class _ClientIO:
     def forget(self, number: int) -> None:
         """Stop tracking an RPC whose caller was interrupted or cancelled."""
         if self._calls.pop(number, None) is not None:
-            self._apply(self._pool.ended(number, time.monotonic()))
+            self._abandon(number)
 
     def tick(self, now: float) -> None:
         self._links.tick(now)
@@ -239,6 +242,22 @@ class _ClientIO:
     def end(self) -> None:
         for number in list(self._calls):
             self._fail(number, self._links.failure or ConnectionError("the client was closed"))
+
+    def _abandon(self, number: int) -> None:
+        """End a call without its reply, and pause its service until a _HELLO has made the round trip.
+
+        ZeroMQ cannot take back the call or its reply, so on a slow link they would pile up in its queues.
+        """
+        endpoint = self._pool.worker_of(number)
+        if endpoint is not None and endpoint not in self._paused:
+            self._paused.add(endpoint)
+            self._pool.drain(endpoint)
+            self._links.ask(endpoint, _HELLO, partial(self._resume, endpoint), inf)
+        self._apply(self._pool.ended(number, time.monotonic()))
+
+    def _resume(self, endpoint: str, body: memoryview | None) -> None:
+        self._paused.remove(endpoint)
+        self._greeted(endpoint, body)
 
     def _on_link(self, endpoint: str, stands: bool) -> None:
         if stands:
@@ -271,7 +290,7 @@ class _ClientIO:
             outcome = outcome[_CLOCK.size :]
         self._pool.heard(endpoint, now)
         self._pool.told(endpoint, others)
-        if not self._links.is_closing(endpoint) and endpoint not in self._avoided:
+        if not self._links.is_closing(endpoint) and endpoint not in self._avoided | self._paused:
             self._apply(self._pool.add(endpoint, room, now))
         return None if is_refused else outcome
 
@@ -283,7 +302,7 @@ class _ClientIO:
             return  # the call has finished or moved to another service
         if body is None:
             if now >= call.deadline:
-                self._apply(self._pool.ended(number, now))
+                self._abandon(number)
                 self._fail(number, TimeoutError(f"no reply from {endpoint} within {call.timeout_s:g} s"))
         elif outcome is None:
             call.was_refused = True
@@ -459,14 +478,16 @@ class AsyncClient:
         if self._loop is None:
             self._loop = AsyncioLoop(self._work, keys=self._keys).close_with(self)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        call = _Call(frame, timeout_s, self._timeout_s, future)
         number = next(self._numbers)
-        self._loop.do(lambda: self._work.call(number, call))
+        self._loop.do(partial(self._work.call, number, _Call(frame, timeout_s, self._timeout_s, future)))
         try:
             return await future
         except asyncio.CancelledError:
             self._work.forget(number)
+            self._loop.wake()
             raise
+        finally:
+            del future  # a reference cycle through its error would keep the arguments in memory
 
     async def close(self) -> None:
         """Disconnect. Pending calls in other tasks raise ConnectionError."""

@@ -21,6 +21,8 @@ _log: Final = logging.getLogger("patterns.easy")
 _RESUBMIT_S: Final = 0.2
 #: The size of the accepted calls that a producer keeps for resubmission, if the queue has them in its file.
 _KEPT_MAX_BYTES: Final = 32 << 20
+#: The size of the submissions in transit at which others wait. ZeroMQ keeps them even after their timeout.
+_IN_TRANSIT_MAX_BYTES: Final = 32 << 20
 
 
 class _Submitted:
@@ -59,6 +61,7 @@ class ProducerIO:
         self._timeout_s = timeout_s
         self._has_file = False
         self._kept_bytes = 0
+        self._in_transit_bytes = 0
         self._jobs: dict[bytes, _Submitted] = {}
         # Submissions join `_jobs` only once they are accepted. Until then, an outcome that arrives for their
         # id belongs to an earlier job, which they may replace. They are in the order of their deadlines.
@@ -178,18 +181,20 @@ class ProducerIO:
     def _offer(self, each: _Submitted) -> None:
         if not self._is_wanted(each) or not self._links.stands(self._endpoint):
             return
-        if not self._links.has_room():
+        if not self._links.has_room() or self._in_transit_bytes >= _IN_TRANSIT_MAX_BYTES:
             self._offer_later(each)
         elif each.call or each.accepted:
             each.unanswered += 1
-            self._links.ask(self._endpoint, each.request(), partial(self._offered, each), inf)
+            self._in_transit_bytes += len(each.call)
+            self._links.ask(self._endpoint, each.request(), partial(self._offered, each, len(each.call)), inf)
         else:
             self._await(each)
 
     def _offer_later(self, each: _Submitted) -> None:
         self._resubmits.append((time.monotonic() + _RESUBMIT_S, each))
 
-    def _offered(self, each: _Submitted, body: memoryview | None) -> None:
+    def _offered(self, each: _Submitted, size: int, body: memoryview | None) -> None:
+        self._in_transit_bytes -= size
         if body is None or not self._is_wanted(each):
             return
         if bytes(body) == NO:

@@ -1,9 +1,11 @@
 """Messages of any permitted size cross a slow link, and a dead link is still detected."""
 
 import asyncio
+import gc
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -14,12 +16,14 @@ import pytest
 import zmq
 
 from patterns import easy
-from patterns.easy.channel import FRAGMENT_BYTES, FRAME_MAX_BYTES, PING, Channel, joined
+from patterns.bench.measure import awaited
+from patterns.easy.channel import FRAGMENT_BYTES, FRAME_MAX_BYTES, Channel, joined
 from patterns.easy.kinds import QUESTION
 from patterns.easy.values import MESSAGE_MAX_BYTES, pack, pack_call, pack_value, unpack
 from patterns.errors import RemoteError
 from patterns.request_reply import REPLY, REQUEST, Requester
 from tests.patterns.endpoints import ANY_PORT
+from tests.support.waiting import until
 
 WITHIN_S = 120
 LARGE_BYTES = MESSAGE_MAX_BYTES - 100
@@ -28,7 +32,7 @@ LINK_BYTES_PER_S = 1_250_000
 
 @pytest.mark.parametrize("size", [28, FRAGMENT_BYTES, FRAGMENT_BYTES + 1, 3 * FRAGMENT_BYTES])
 def test_fragments_add_up_to_their_frame(size: int) -> None:
-    frame, receiver = (bytes(range(251)) * 1000)[:size], Channel(REPLY)
+    frame, receiver = (bytes(range(251)) * 2000)[:size], Channel(REPLY)
     *early, last = [receiver.receive(*message, 0)[0] for message in Channel(REQUEST).send(frame)]
     assert not any(early) and last == frame
 
@@ -44,28 +48,27 @@ def test_invalid_fragments_are_refused_and_the_next_frame_arrives() -> None:
     assert frames == [None, None, None, bytes(3 * FRAGMENT_BYTES)]
 
 
-@pytest.mark.parametrize(("pong_at", "now", "is_fast"), [(0.05, 1, True), (0.5, 1, False), (0.05, 3, False)])
-def test_large_fragments_are_sent_only_soon_after_a_prompt_pong(pong_at, now, is_fast) -> None:
+@pytest.mark.parametrize("may_split", [False, True])
+def test_fragments_stay_small_on_a_fast_link_because_it_may_slow_down(may_split) -> None:
     sender, receiver, content = Channel(REQUEST), Channel(REPLY), bytes(range(256)) * 4096
-    *fragments, ping = sender.send(content, 0)
-    assert len(fragments) == 16 and ping.data == PING
-    sender.receive(*receiver.receive(*ping, 0)[1], pong_at)
     header = Requester(1).request(b"", None, inf)[1]
-    for may_split in (False, True):
-        frame = [header, pack(["value", content], may_split=may_split)]
-        assert joined(frame) == header + pack_value(content)
-        messages = [each for each in sender.send(frame, now) if each.data != PING]
-        assert (len(messages) <= 2) == is_fast
-        *_, whole = [receiver.receive(*message, now)[0] for message in messages]
-        assert unpack(memoryview(whole)[len(header) :]) == ["value", content]
+    frame = [header, pack(["value", content], may_split=may_split)]
+    assert joined(frame) == header + pack_value(content)
+    for _ in range(2):
+        messages = sender.send(frame)
+        assert max(len(each.data) for each in messages) <= 128 << 10
+        wholes, notices = zip(*(receiver.receive(*message, 0) for message in messages), strict=True)
+        assert unpack(memoryview(next(filter(None, wholes)))[len(header) :]) == ["value", content]
+        for notice in filter(None, notices):
+            sender.receive(*notice, 0)
 
 
 def test_closing_server_waits_for_a_confirmation_only_while_the_client_is_alive() -> None:
     server, client = Channel(REPLY), Channel(REQUEST)
     [reply], closing = server.send(bytes(100)), server.announce_closing(0)
-    assert server.awaits_confirmation(1) and not server.awaits_confirmation(2)
+    assert server.awaits_confirmation(1) and not server.awaits_confirmation(4)
     server.receive(*client.receive(*reply, 1)[1], 1)
-    assert server.awaits_confirmation(2)
+    assert server.awaits_confirmation(4)
     server.receive(*client.receive(*closing, 2)[1], 2)
     assert client.is_closing and not server.awaits_confirmation(2)
 
@@ -115,6 +118,64 @@ def slow_link(endpoint: str, dies_after_bytes: float = inf) -> Iterator[str]:
         listener.close()
         # A socket that is accepted after `stack` has closed would stay open.
         acceptor.join(WITHIN_S)
+
+
+def test_client_sends_nothing_behind_a_call_that_timed_out_in_transit() -> None:
+    service = easy.Service(ANY_PORT, grace_s=0.01)
+    service.method(len)
+    with service, slow_link(service.endpoint, 10_000) as far, easy.Client(far) as client:
+        client.call("len", b"")
+        for message in ("no reply from", "no service at .* accepted the call"):
+            with pytest.raises(TimeoutError, match=message):
+                client.call("len", bytes(1 << 20), timeout_s=0.2)
+
+
+def test_client_sends_nothing_behind_a_call_that_was_cancelled_in_transit() -> None:
+    async def main(endpoint: str) -> None:
+        async with easy.AsyncClient(endpoint) as client:
+            await client.call("len", b"")
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.call("len", bytes(1 << 20)), 0.05)
+            with pytest.raises(TimeoutError, match=r"no service at .* accepted the call"):
+                await client.call("len", bytes(1 << 20), timeout_s=0.05)
+
+    service = easy.Service(ANY_PORT, grace_s=0.01)
+    service.method(len)
+    with service, slow_link(service.endpoint, 10_000) as far:
+        asyncio.run(main(far))
+
+
+def test_failed_call_frees_its_arguments_without_the_garbage_collector() -> None:
+    async def main(endpoint: str) -> None:
+        for client in (easy.Client(endpoint), easy.AsyncClient(endpoint)):
+            reference = weakref.ref(argument := memoryview(b"large"))
+            with suppress(TimeoutError):
+                await client.call("len", argument, timeout_s=0.01)
+            del argument
+            await awaited(client.close())
+            await asyncio.sleep(0)
+            assert reference() is None
+
+    gc.disable()
+    try:
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            asyncio.run(main(f"tcp://127.0.0.1:{silent.getsockname()[1]}"))
+    finally:
+        gc.enable()
+
+
+def test_producer_limits_the_submissions_in_transit() -> None:
+    def is_connected(producer: easy.Producer) -> bool:
+        with suppress(TimeoutError):
+            return producer.queue_length() == 0
+        return False
+
+    queue = easy.JobQueue(ANY_PORT, grace_s=0.01)
+    with queue, slow_link(queue.endpoint, 10_000) as far, easy.Producer(far, timeout_s=0.3) as producer:
+        until(lambda: is_connected(producer), "the producer is connected")
+        for fate in ["may still run"] * 3 + ["was not queued"]:
+            with pytest.raises(TimeoutError, match=fate):
+                producer.submit("len", bytes(11 << 20))
 
 
 def large_argument() -> None:

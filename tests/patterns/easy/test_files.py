@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from patterns.easy import FileServer, HandlerError, fetch, fetch_async
 from patterns.easy.files import CHUNK_BYTES
+from patterns.zeromq.portable import lock_file
 from tests.patterns.endpoints import ANY_PORT
 from tests.support.waiting import until
 
@@ -44,6 +46,34 @@ def test_fetch_resumes_from_a_partial_file(server: FileServer, shared: Path, tmp
     part.write_bytes(b"b" * (CHUNK_BYTES + 5))
     fetch(server.endpoint, "any", tmp_path / "here")
     assert (tmp_path / "here").read_bytes() == b"b" * CHUNK_BYTES + b"a" * 2 * CHUNK_BYTES
+
+
+def test_fetch_removes_only_its_own_unused_partial_files(server, shared: Path, tmp_path: Path) -> None:
+    (shared / "any").write_text("new")
+    held, complete, obsolete = (f"f[1].18f7e5fa44674e22-{size}.part" for size in ("ff", "3", "f0"))
+    kept = [held, complete, "f[1].part", "f[1].2026-10.part", "f[1].b.18f7e5fa44674e22-ff.part"]
+    for name in (*kept, obsolete):
+        (tmp_path / name).write_text("old")
+    with (tmp_path / held).open("ab") as file:
+        lock_file(file.fileno())
+        fetch(server.endpoint, "any", tmp_path / "f[1]")
+    assert {path.name for path in tmp_path.glob("*.part")} == set(kept)
+
+
+def test_fetch_asks_for_less_when_a_chunk_is_overdue(shared: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("patterns.easy.files._OVERDUE_S", 0.1, raising=False)
+    (shared / "any").write_bytes(content := os.urandom(CHUNK_BYTES))
+    asked_for_less = threading.Event()
+
+    class SlowServer(FileServer):
+        def read(self, name, changed_ns, offset, length) -> bytes:
+            if length <= 32 << 10:
+                asked_for_less.set()
+            assert offset == 0 or asked_for_less.wait(5)
+            return FileServer.read(self, name, changed_ns, offset, length)
+
+    with SlowServer(ANY_PORT, shared) as server:
+        assert fetch(server.endpoint, "any", tmp_path / "here").read_bytes() == content
 
 
 def test_concurrent_fetches_to_the_same_target_do_not_corrupt_it(
