@@ -11,7 +11,8 @@ Guarantees
     task may be holding the GIL, and would freeze the next worker too.
   - Workers report the jobs that they run. After a restart, the jobs that may be running are held back until
     their workers have had time to report them.
-  - A job that raised an exception is retried after `retry_after_s`, and the delay doubles each time.
+  - A job that raised an exception is retried after `retry_after_s`, and the delay doubles each time. The
+    retry also waits until the server has stored the failed attempt.
   - Workers request jobs, and get only tasks that they support. The least loaded worker is served first.
   - A job waits for a worker that offers its task. If there are workers but none offers the task, that is
     reported after one second (UNKNOWN_S), and the job fails after ten minutes (ABSENT_S).
@@ -412,8 +413,11 @@ class Backlog:
         self._outcomes.add(job, finished._replace(call=call, stored_bytes=stored_bytes))
 
     def cancel(self, job: bytes, now: float) -> list[Effect]:
-        """End an unfinished job with the outcome CANCELLED. If it is running, its worker must abort it."""
-        return self._abort(job, CANCELLED) + self._serve(now) if job in self._jobs else []
+        """End an unfinished job, and the runs of a periodic one, as CANCELLED. Workers must abort them."""
+        if job not in self._jobs:
+            return []
+        jobs = self._series(job) if self._jobs[job].schedule else [job]
+        return [effect for each in jobs for effect in self._abort(each, CANCELLED)] + self._serve(now)
 
     def asks(self, worker: bytes, room: int, now: float, tasks: frozenset[str] | None = None) -> list[Effect]:
         """Record that a worker, which can run `room` jobs at once, requests one more job. The request stays
@@ -471,7 +475,8 @@ class Backlog:
         each = self._jobs[job]
         if not is_error(outcome) or is_given_up(outcome):
             return self._end(job, outcome, traceback) + self._serve(now)
-        if each.worker != worker and job not in self._held:
+        # After a restart, a job may be queued although it has run, because a full disk hid its first attempt.
+        if each.worker != worker and job not in self._held and (each.worker or each.failures):
             return []  # the job has been reassigned
         backoff_s = min(self._retry_after_s * 2 ** min(each.failures, 64), _RETRY_MAX_S)
         each.failures += 1
@@ -486,10 +491,11 @@ class Backlog:
         """Remove a worker that has died or shut down, and requeue its jobs."""
         return self._lose(worker, now, frozen_at=-inf)
 
-    def tick(self, now: float, awaited: Container[bytes] = ()) -> list[Effect]:
+    def tick(self, now: float, awaited: Container[bytes] = (), dirty: Container[bytes] = ()) -> list[Effect]:
         """Detect dead workers, run the jobs' timers, and check for jobs that no worker can run.
 
-        Call this after handling all pending messages. `awaited` holds the jobs that a producer waits for.
+        Call this after handling all pending messages. `awaited` holds the jobs that a producer waits for,
+        and `dirty` those whose latest state is not in the server's file yet.
         """
         effects: list[Effect] = []
         for watched, state in self._watcher.poll(now):
@@ -505,7 +511,7 @@ class Backlog:
             due_at, job = heapq.heappop(self._timer_heap)
             if self._timers.get(job) == due_at:
                 del self._timers[job]
-                effects += self._on_timer(job, due_at, now) + self._serve(now)
+                effects += self._on_timer(job, due_at, now, job in dirty) + self._serve(now)
         if self._check_at is not None and now >= self._check_at:
             effects += self._check_offers(now, awaited)
         return effects
@@ -612,20 +618,27 @@ class Backlog:
         self._timers[job] = due_at
         heapq.heappush(self._timer_heap, (due_at, job))
 
-    def _on_timer(self, job: bytes, due_at: float, now: float) -> list[Effect]:
+    def _series(self, periodic: bytes) -> list[bytes]:
+        """Return the ids of a periodic job and of its unfinished runs."""
+        return [job for job in self._jobs if job.startswith(periodic[:SERIES_BYTES])]
+
+    def _on_timer(self, job: bytes, due_at: float, now: float, is_dirty: bool) -> list[Effect]:
         each = self._jobs[job]
         if each.schedule is not None:
             every_s = each.schedule.every_s
             self._set_timer(job, now + every_s - (now - due_at) % every_s)
-            if any(other.startswith(job[:SERIES_BYTES]) for other in self._jobs if other != job):
+            if len(self._series(job)) > 1:
                 return [Warn(f"skipped a run of the periodic task {each.task!r}: its last run is unfinished")]
             return [Repeat(job, each.call, each.tries, each.time_limit_s)]
-        if each.worker is None:
+        if each.worker is not None:
+            text = f"the job exceeded its time limit of {each.time_limit_s:g} s"
+            return self._abort(job, pack_failure("TimeLimitExceeded", text))
+        if is_dirty and each.failures:
+            self._set_timer(job, now + LOOK_S)
+        else:
             self._end_delay(each)
             self._enqueue(job)
-            return []
-        text = f"the job exceeded its time limit of {each.time_limit_s:g} s"
-        return self._abort(job, pack_failure("TimeLimitExceeded", text))
+        return []
 
     def _abort(self, job: bytes, outcome: bytes) -> list[Effect]:
         if (worker := self._jobs[job].worker) is not None:

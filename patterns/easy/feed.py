@@ -30,8 +30,10 @@ COMPARE: Final = b"c"
 number, and a digest of each hash partition of the topics, so that only differing partitions need reloading.
 
 The optional payload is the subscriber's last update number and its runs. A publisher with a file then appends
-COMMON and its own runs to the reply.
+COMMON and its own runs to the reply. A subscriber without a position sends JOINING plus its age in
+microseconds. If it is older than the run's first update, any publisher appends the number before as COMMON.
 """
+JOINING: Final = 1 << 63
 LOAD: Final = b"l"
 """A subscriber's request for the latest values in one hash partition of the topics. Payload: u8 partition,
 last topic received. Reply: a "last batch" flag, and the values of the next topics in sort order."""

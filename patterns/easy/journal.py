@@ -68,7 +68,8 @@ class _File:
         # SQLite applies the write-ahead log of a killed process even to a file that was replaced since.
         if self._database.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
             raise _Damaged
-        self._database.execute(f"PRAGMA application_id = {self.application_id}")
+        if not tables:  # an existing file opens without a write, because the disk may be full
+            self._database.execute(f"PRAGMA application_id = {self.application_id}")
         self._database.executescript(self.schema)
 
     def commit(self) -> None:
@@ -206,9 +207,6 @@ class UpdatesFile(_File):
         # Larger pages save system calls for large updates. An existing file keeps its page size.
         self._database.execute("PRAGMA page_size = 16384")
         super()._open(path)
-
-    def __init__(self, path: str | Path) -> None:
-        super().__init__(path)
         # The feed id is random, so subscribers can distinguish this file's update numbers from another's.
         if self._database.execute("SELECT id FROM feeds").fetchone() is None:
             self._execute("INSERT INTO feeds VALUES (?)", secrets.token_bytes(FEED_BYTES))

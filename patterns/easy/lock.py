@@ -15,7 +15,7 @@ Guarantees
   - If the lock was lost, `check` and the end of the `with` block raise LockLost.
 A paused or partitioned holder may keep running after the lock has passed to the next. To be safe, the
 protected resource must remember the highest token it has seen and reject lower ones. No lock is granted while
-the server is down, or for `lease_s` after it starts, because an earlier holder may still exist.
+the server is down, or for the longer of its own and its predecessor's `lease_s` after it starts.
 
 Built on `patterns/mutex/coordinator.py`, with one coordinator for each lock in use.
 """
@@ -88,17 +88,25 @@ def _number(fence: int) -> int:
     return (fence >> _FENCE_COUNT_BITS) << _COUNT_BITS | fence & ((1 << _COUNT_BITS) - 1)
 
 
-def _reserve_epoch(path: Path, at_least: int) -> int:
-    """Save and return an epoch that is higher than the one in the file, which several servers may share."""
+def _reserve_epoch(
+    path: Path, at_least: int, endpoint: str, lease_s: float, *, is_recovered: bool = False
+) -> tuple[int, float]:
+    """Save and return a higher epoch than the file's, and the longest lease that may be live at `endpoint`.
+
+    Several servers may share the file. It has a line for the epoch, and one for each endpoint's lease.
+    """
     try:
         path.parent.mkdir(0o700, parents=True, exist_ok=True)
         path.touch(0o600)
         with path.open("r+b") as file, PARENT_ONLY.file(file.fileno()):
             lock_file(file.fileno(), wait=True)
-            epoch = max(at_least, int(file.read(100) or 0) + 1)
-            # The number never gets shorter, so it is overwritten in place.
+            epoch = max(at_least, int(file.readline(100) or 0) + 1)
+            leases = dict(line.rsplit(maxsplit=1) for line in file if line.endswith(b"\n"))
+            longest_s = lease_s if is_recovered else max(lease_s, float(leases.get(endpoint.encode(), 0)))
+            leases[endpoint.encode()] = b"%.9e" % longest_s
+            # No line gets shorter, so the file is overwritten in place.
             file.seek(0)
-            file.write(b"%d\n" % epoch)
+            file.write(b"%d\n" % epoch + b"".join(b"%s %s\n" % each for each in leases.items()))
             file.flush()
             os.fsync(file.fileno())
         sync_path(path.parent)
@@ -107,7 +115,7 @@ def _reserve_epoch(path: Path, at_least: int) -> int:
     except OSError as error:
         failure = f"cannot save the fencing token in {path}: {error.strerror}"
         raise OSError(error.errno, f"{failure}; give LockServer a `path` that it can write") from None
-    return epoch
+    return epoch, longest_s
 
 
 class _LockServerIO:
@@ -116,12 +124,7 @@ class _LockServerIO:
     def __init__(self, endpoint: str, path: Path, lease_s: float, held_max_s: float) -> None:
         self.endpoint = endpoint
         self._router: Listener
-        self._path = path
-        # The clock keeps the tokens growing if the server moves to another host without its file.
-        self._epoch = _reserve_epoch(path, int(time.time()))
-        self._make = partial(
-            Coordinator, _COORDINATOR, self._epoch, lease_s, _MARGIN_S, held_max_s, time.monotonic()
-        )
+        self._path, self._lease_s, self._held_max_s = path, lease_s, held_max_s
         self._locks: dict[bytes, Coordinator] = {}
         self._check_at = 0.0
         # The highest fencing token issued for any lock.
@@ -132,11 +135,21 @@ class _LockServerIO:
     def open(self, loop: Loop) -> None:
         self._router = Listener(loop, self.endpoint, self._on_request, _DEFERRED_MAX, Kind.LOCKS)
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        self._reserve = partial(_reserve_epoch, self._path, endpoint=self.endpoint, lease_s=self._lease_s)
+        # The clock keeps the tokens growing if the server moves to another host without its file.
+        self._epoch, longest_s = self._reserve(int(time.time()))
+        # A coordinator waits only for its own lease, so its start is postponed by the rest of a longer one.
+        self._start = time.monotonic() + longest_s - self._lease_s
+        self._shorten_at = self._start + self._lease_s + _MARGIN_S if longest_s > self._lease_s else inf
 
     def tick(self, now: float) -> None:
         if now < self._check_at:
             return
         self._check_at = now + _CHECK_S
+        if now >= self._shorten_at:
+            self._shorten_at = inf
+            with suppress(OSError):  # the next start then waits longer than it must
+                self._reserve(self._epoch, is_recovered=True)
         for realm in [realm for realm, lock in self._locks.items() if (lock.wake_at() or now) <= now]:
             self._locks[realm].skip_to(self._highest)
             self._apply(realm, self._locks[realm].poll(now))
@@ -160,7 +173,8 @@ class _LockServerIO:
                 if message.kind != REQUEST:
                     self._router.reply(peer, frame, b"")
                     return
-                lock = self._locks[realm] = self._make()
+                timing = self._lease_s, _MARGIN_S, self._held_max_s, self._start
+                lock = self._locks[realm] = Coordinator(_COORDINATOR, self._epoch, *timing)
                 lock.poll(now)
             lock.skip_to(self._highest)
             if kind == REQUEST and held_s:
@@ -193,7 +207,7 @@ class _LockServerIO:
         """Ensure that all later tokens are higher than this one, also after a restart."""
         epoch, count = divmod(fence, 1 << _FENCE_COUNT_BITS)
         if epoch > self._epoch:
-            _reserve_epoch(self._path, epoch)
+            self._reserve(epoch)
             self._epoch = epoch
         if count >> (_COUNT_BITS - 1):
             fence = (epoch + 1) << _FENCE_COUNT_BITS  # start a new epoch before the counter overflows
@@ -219,8 +233,8 @@ class LockServer(Server):
     A dead holder loses its lock after `lease_s`, and no lock is granted for `lease_s` after a start. Choose
     it longer than any pause that a holder should survive. `held_max_s` limits how long a lock can be held.
 
-    `path` is a small file that keeps the fencing tokens growing across restarts. The default is
-    `dws-patterns/lock-epoch` in `$XDG_STATE_HOME` or `~/.local/state`.
+    `path` is a small file that carries the fencing tokens and this endpoint's longest lease across restarts.
+    The default is `dws-patterns/lock-epoch` in `$XDG_STATE_HOME` or `~/.local/state`.
     """
 
     def __init__(
@@ -303,8 +317,10 @@ class _LocksIO:
             self.release(claim, Waiter())
         self._claims.pop(claim, None)
 
-    def reason(self) -> str:
+    def reason(self, claim: _Claim) -> str:
         """Return a message that explains why a lock has not been acquired."""
+        if claim.member.state not in (IDLE, WAITING):
+            return "a thread or task has acquired this same object, and has not released it"
         if not self._links.stands(self._endpoint):
             return self._links.absence(self._endpoint)
         return "another client holds it, or the lock server has just started"
@@ -425,7 +441,7 @@ class Lock(ReconnectsAfterFork):
         connection = _if_open(self._connection)
         work = connection.work
         if not self._local_lock.acquire(timeout=timeout_s):
-            raise _not_acquired(self._name, timeout_s, "another thread of this process holds it")
+            raise _not_acquired(self._name, timeout_s, work.reason(self._claim))
         entered = Waiter()
         try:
             connection.loop.do(lambda: work.request(self._claim, entered, self, is_try=not timeout_s))
@@ -436,7 +452,7 @@ class Lock(ReconnectsAfterFork):
                 connection.loop.do(lambda: work.release(self._claim, Waiter(), connection))
             self._local_lock.release()
             if isinstance(error, TimeoutError):
-                raise _not_acquired(self._name, timeout_s, work.reason()) from None
+                raise _not_acquired(self._name, timeout_s, work.reason(self._claim)) from None
             raise
 
     def release(self) -> None:
@@ -498,12 +514,12 @@ class AsyncLock:
             self._connection = _connection_for(self._endpoint, self._keys, asyncio.get_running_loop())
         connection = _if_open(self._connection)
         if not timeout_s and self._local_lock.locked():
-            raise _not_acquired(self._name, timeout_s, "another task of this process holds it")
+            raise _not_acquired(self._name, timeout_s, connection.work.reason(self._claim))
         try:
             async with asyncio.timeout(timeout_s or _TRY_S):
                 return await self._acquire(is_try=not timeout_s)
         except TimeoutError:
-            raise _not_acquired(self._name, timeout_s, connection.work.reason()) from None
+            raise _not_acquired(self._name, timeout_s, connection.work.reason(self._claim)) from None
 
     async def release(self) -> None:
         """Release the lock. Raises LockLost if it had been lost, or RuntimeError if it was not acquired."""

@@ -8,7 +8,8 @@
             print(update.topic, update.value)
 
 Guarantees
-  - A subscriber first gets the latest value of each topic, and then every update, in order.
+  - A subscriber first gets the latest value of each topic, and then every update, in order. One that was
+    waiting for the publisher first gets every update since that start, and then the older topics' values.
   - Alternatively, it can start with `snapshot`, a consistent view of all topics at one moment.
   - A subscriber with a position file gets every update since the first, and the file records its progress.
   - A paused, disconnected or slow subscriber catches up. So does a killed one, if it has a position file.
@@ -28,8 +29,10 @@ Built on `patterns/easy/history.py` and `patterns/snapshot.py`.
 import asyncio
 import logging
 import secrets
+import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -43,6 +46,7 @@ from patterns.easy.feed import (
     COMPARE,
     FEED_BYTES,
     FILTERED,
+    JOINING,
     NEXT,
     NUMBER,
     OMITTED,
@@ -99,6 +103,8 @@ class Publishing:
         self._feed = secrets.token_bytes(FEED_BYTES)
         self._file: UpdatesFile | None = None
         self._runs = b""
+        # The time of this run's first update, and the number of the update before it.
+        self._run_start = inf, 0
         self.router: Listener
         # Subscribers that are up to date: the token of the deferred reply, last update number and prefixes.
         self._waiting: dict[bytes, tuple[int, int, tuple[str, ...]]] = {}
@@ -117,7 +123,9 @@ class Publishing:
             self._file = UpdatesFile(self._path)
             self._feed = self._file.feed
             self._history.restore(self._file.topics(), self._file.updates())
-            self._runs = b"".join(RUN.pack(*run) for run in self._file.begin_run(self._history.number + 1))
+            with self._file.transaction():
+                runs = self._file.begin_run(self._history.number + 1)
+            self._runs = b"".join(RUN.pack(*run) for run in runs)
         if not self._history.number:
             for topic, frame in self._initial.items():
                 self.publish(topic, frame, is_end=False)
@@ -178,11 +186,14 @@ class Publishing:
             self.router.reply(peer, frame, b"".join([bytes([are_all]), *pieces_of(frames)]))
 
     def _compare_runs(self, payload: memoryview) -> bytes:
-        """Return the end of the reply to COMPARE, from which a subscriber learns of a restored file."""
-        if self._file is None or not payload:
+        """Return the end of the reply to COMPARE, from which a subscriber learns where to continue."""
+        number = int.from_bytes(payload[: NUMBER.size])
+        common, (first_at, before) = min(number, self._history.number), self._run_start
+        if number >= JOINING and time.monotonic() - (number - JOINING) / 1e6 < first_at < inf:
+            common = before  # the subscriber is older than this run's first update
+        elif self._file is None or not payload:
             return b""
-        common = min(NUMBER.unpack_from(payload)[0], self._history.number)
-        if runs := payload[NUMBER.size :][: RUNS_MAX * RUN.size]:
+        elif runs := payload[NUMBER.size :][: RUNS_MAX * RUN.size]:
             common = self._file.last_common(common, RUN.iter_unpack(runs))
         return COMMON.pack(common) + self._runs
 
@@ -211,6 +222,7 @@ class Publishing:
                 raise OSError(f"cannot publish, because writing to {self._path} failed: {error}") from None
         staged, self._staged = self._staged, []
         for topic, frame, is_end, promise in staged:
+            self._run_start = min(self._run_start, (time.monotonic(), self._history.number))
             self._history.publish(topic, frame, is_end=is_end)
             if promise is not None and not promise.done():
                 promise.set_result(self._history.number)

@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, cast
 
 from patterns import snapshot
 from patterns.easy.arguments import blocking_function, seconds, to_connect
-from patterns.easy.feed import COMMON, COMPARE, FEED_BYTES, FILTERED, LOAD, NEXT, NUMBER, POSITION, Position
+from patterns.easy.feed import COMMON, COMPARE, FILTERED, JOINING, LOAD, NEXT, NUMBER, POSITION, Position
 from patterns.easy.history import ALL_TOPICS, DIGEST_BYTES, PARTS, Digests, Update
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.kinds import Kind, WrongServer
@@ -104,9 +104,10 @@ class Subscribing:
         self._prefixes = prefixes
         self._runs = runs
         self._save_runs = save_runs
+        self._created_at = time.monotonic()
         # False until the publisher on this connection has compared its runs with the subscriber's.
         self._is_verified = False
-        # The update after which to reload the topics whose values came from updates that the publisher lost.
+        # The update after which to reload the topics whose values the publisher's log has not supplied.
         self._repair_at = inf
         # True once the subscriber has a position, after which it expects every update.
         self._has_position = position is not None
@@ -171,10 +172,13 @@ class Subscribing:
         part = self._follower.part
         is_live = self._follower.state == snapshot.LIVE
         if not self._is_verified:
-            self._ask(COMPARE + NUMBER.pack(max(0, self._follower.applied)) + self._runs, self._verified)
+            number = max(0, self._follower.applied)
+            if self._skipped is not None and not self._feed and not self._wants_all:
+                number = JOINING + int((time.monotonic() - self._created_at) * 1e6)
+            self._ask(COMPARE + NUMBER.pack(number) + self._runs, partial(self._verified, number >= JOINING))
         elif is_live and self._follower.applied >= self._repair_at:
             self._ask(COMPARE, self._compared_for_repair)
-        elif is_live and self._whole is not None and self._consistent_at is None:
+        elif is_live and self._whole is not None and self._consistent_at is None and self._repair_at == inf:
             self._ask(COMPARE, self._compared_after_load)
         elif is_live:
             self._ask(NEXT + self._feed + NUMBER.pack(self._follower.applied), self._updated)
@@ -199,7 +203,7 @@ class Subscribing:
             body = FILTERED + pack([self._prefixes, body])
         self._links.ask(self._endpoint, body, reply, inf)
 
-    def _verified(self, answer: memoryview) -> list[Step]:
+    def _verified(self, is_joining: bool, answer: memoryview) -> list[Step]:
         """Handle a connection's first reply, which shows whether the publisher's file was restored."""
         self._is_verified = True
         feed, number = POSITION.unpack_from(answer)
@@ -207,14 +211,16 @@ class Subscribing:
         runs = comparison[COMMON.size :]
         common = COMMON.unpack_from(comparison)[0] if comparison else self._follower.applied
         can_resume = feed == self._feed and self._follower.state == snapshot.LIVE
+        replays = is_joining and 0 <= common < number
         if feed == self._feed and common < self._follower.applied:
             self._report_skip(None)
             self._has_position = False  # so that `_compared` does not report the gap again
-            can_resume = can_resume and self._wants_all and common >= 0
-            if can_resume:
-                self._follower.begin()
-                self._follower.compare(common, ())
-                self._repair_at = number
+            can_resume = replays = can_resume and self._wants_all and common >= 0
+        if replays:
+            self._feed, can_resume = feed, True
+            self._follower.begin()
+            self._follower.compare(common, ())
+            self._repair_at = inf if is_joining and not common else number
         has_new_runs, self._runs = runs != self._runs, runs
         if has_new_runs and self._save_runs is not None:
             self._unread.append(0)
@@ -234,8 +240,8 @@ class Subscribing:
         return self._compared(memoryview(position + answer[POSITION.size :]))
 
     def _compared_after_load(self, answer: memoryview) -> list[Step]:
-        if bytes(answer[:FEED_BYTES]) == self._feed:
-            (self._consistent_at,) = NUMBER.unpack_from(answer, FEED_BYTES)
+        if bytes(answer).startswith(self._feed):
+            _, self._consistent_at = POSITION.unpack_from(answer)
         else:
             self._follower.begin()
         return []
@@ -298,7 +304,6 @@ class Subscribing:
         one, so that it can carry the position to resume from once the reload is complete."""
         steps = self._held + steps
         if self._follower.state != snapshot.LIVE:
-            # Hold back the last update, so that it can carry the position once the load is complete.
             self._held = steps[-1:]
             return steps[:-1]
         self._held, self._has_position = [], True

@@ -110,7 +110,7 @@ class Coordinator:
         self._queue: dict[int, int] = {}
         self._holder, self._number = -1, 0
         # When the current lease or the recovery ends, and the limit for renewals of the current grant.
-        self._until = now + lease_s + margin_s
+        self._until = self._recovered_at = now + lease_s + margin_s
         self._latest = 0.0
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
@@ -204,7 +204,7 @@ class Coordinator:
 
     def _lease(self, now: float) -> list[Effect]:
         ends = min(now + self._lease_s, self._latest)
-        self._until = ends + self._margin_s
+        self._until = max(ends + self._margin_s, self._recovered_at)  # an adopted lease may last that long
         lease_s = max(0.0, ends - now)
         return [Send(self._holder, Message(GRANT, self._me, self._number, self._granted, lease_s))]
 
@@ -216,7 +216,7 @@ class Coordinator:
         """Assert that no client waits while the lock is free, and that the queue and lease limits hold."""
         assert self.state != FREE or not self._queue
         assert len(self._queue) <= self._queue_max
-        assert self.state != TAKEN or self._until <= self._latest + self._margin_s
+        assert self.state != TAKEN or self._until <= max(self._latest + self._margin_s, self._recovered_at)
         assert self._granted <= self._fence
 
 

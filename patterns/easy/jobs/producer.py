@@ -183,8 +183,12 @@ class _BaseProducer:
         else:
             outcome.set_result(reply)
 
-    def _timeout(self) -> TimeoutError:
-        return TimeoutError(f"the queue at {self._endpoint} was unreachable for {self._timeout_s:g} s")
+    def _timeout(self, request: bytes) -> TimeoutError:
+        problem, remedy = "was unreachable", ""
+        if request.startswith(protocol.CANCEL):
+            problem = "was unreachable or could not write its file"
+            remedy = "; the job may be cancelled only until the queue restarts, so cancel it again"
+        return TimeoutError(f"the queue at {self._endpoint} {problem} for {self._timeout_s:g} s{remedy}")
 
 
 class Producer(_BaseProducer):
@@ -321,7 +325,7 @@ class Producer(_BaseProducer):
             return reply.result(self._timeout_s)
         except TimeoutError:
             self._connection.do(lambda work: work.forget_query(reply))
-            raise self._timeout() from None
+            raise self._timeout(request) from None
 
 
 class AsyncProducer(_BaseProducer):
@@ -437,7 +441,7 @@ class AsyncProducer(_BaseProducer):
         try:
             return await asyncio.wait_for(reply, self._timeout_s)
         except TimeoutError:
-            raise self._timeout() from None
+            raise self._timeout(request) from None
         finally:
             self._connection.work.forget_query(reply)
 

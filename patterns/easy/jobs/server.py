@@ -1,7 +1,7 @@
 """The job queue server: it passes requests to the state machine `Backlog`, and persists the jobs.
 
 The changes of one loop iteration share a commit, and their replies wait for it. If the commit fails, the new
-jobs are refused. The other changes are written later, and the queue keeps running the jobs that it has.
+jobs are refused. The other changes are written later, and only retries and receipts wait for them.
 
 Waking a process costs more than a small job. While submissions keep coming and workers are free, the queue
 therefore acknowledges each one at once, and sends assignments and results in batches.
@@ -140,7 +140,7 @@ class _QueueIO:
             self._restore(self._journal.rows(), self._journal.running)
 
     def tick(self, now: float) -> None:
-        effects = self._backlog.tick(now, awaited=self._waiting)
+        effects = self._backlog.tick(now, awaited=self._waiting, dirty=self._changed)
         if any(isinstance(effect, Dismiss) for effect in effects):
             _log.warning(
                 "a worker was silent for lost_after_s, so its jobs without a time limit will run again; "
@@ -430,10 +430,15 @@ class _QueueIO:
             self._apply(self._backlog.reported(worker, run, error, time.monotonic()))
 
     def _repeat(self, periodic: bytes, in_memory: bytes, options: JobOptions) -> None:
+        def report(answer: bytes) -> None:
+            if answer == NO:
+                problem = "the queue is full, or cannot use its file"
+                _log.warning("skipped a run of the periodic task %r: %s", method_of(in_memory), problem)
+
         job = periodic[:SERIES_BYTES] + secrets.token_bytes(JOB_BYTES - SERIES_BYTES)
         call = self._call(periodic, in_memory)
-        if call and not self._store(job, call, options, time.monotonic(), may_replace=False):
-            _log.warning("skipped a run of the periodic task %r: the queue is full", method_of(call))
+        is_added = call and self._store(job, call, options, time.monotonic(), may_replace=False)
+        self._outbox.append(_Reply(job, report, OK if is_added else NO))
 
     def _notify(self, job: bytes, body: bytes) -> None:
         for token in self._waiting.pop(job, {}).values():

@@ -12,6 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from patterns.easy import AsyncLock, Lock, LockLost, LockServer
+from patterns.mutex.coordinator import REQUEST, Coordinator
+from patterns.mutex.interface import Message
 from tests.patterns.endpoints import ANY_PORT
 from tests.support.waiting import until
 
@@ -49,7 +51,7 @@ def test_lock_is_exclusive_and_its_fencing_tokens_increase(server: LockServer) -
     other = Lock(server.endpoint, "window")
     with other as number:
         assert number > numbers[-1]
-    with pytest.raises(TimeoutError, match=r"'door' within 0\.01 s: another thread of this process holds it"):
+    with pytest.raises(TimeoutError, match=r"'door' within 0\.01 s: a thread or task has acquired this same"):
         shared.acquire(0.01)
     waiting = Lock(server.endpoint, "door")
     until(lambda: _reason(waiting).startswith("another client holds it"), "it is connected")
@@ -172,6 +174,38 @@ def test_fencing_token_grows_when_its_counter_overflows(short_recovery, monkeypa
     assert tokens == sorted(set(tokens))
 
 
+def test_server_waits_out_a_longer_lease_of_its_predecessor_only(short_recovery, monkeypatch, tmp_path):
+    clock = SimpleNamespace(time=time.time, monotonic=time.monotonic)
+    monkeypatch.setattr("patterns.easy.lock.time", clock)
+    file = tmp_path / "epoch"
+    with LockServer(ANY_PORT, file, lease_s=1000) as first:
+        assert first_token(file)  # another server that shares the file does not wait
+    for _restart in range(2):
+        with LockServer(first.endpoint, file, lease_s=0.01), closing(Lock(first.endpoint, "door")) as lock:
+            time.sleep(0.02)
+            with pytest.raises(TimeoutError, match="has just started"):
+                lock.acquire(0)
+    clock.monotonic = lambda: time.monotonic() - 1000
+    with LockServer(first.endpoint, file, lease_s=0.01):
+        clock.monotonic = time.monotonic
+        with closing(Lock(first.endpoint, "door")) as lock:
+            lock.acquire()
+            until(lambda: b"e+03" not in file.read_bytes(), "the server records its own lease")
+    with LockServer(first.endpoint, file, lease_s=0.01), closing(Lock(first.endpoint, "door")) as lock:
+        assert lock.acquire()
+
+
+def test_adopted_holder_keeps_the_rest_of_a_longer_lease() -> None:
+    coordinator = Coordinator(0, 2, lease_s=5, margin_s=1, held_max_s=10, now=25)  # recovers until 31
+    renewal = Message(REQUEST, 1, 1, (1 << 64) + 1)
+    coordinator.adopt(renewal, granted_at=0)
+    coordinator.receive(renewal, 1)
+    coordinator.receive(Message(REQUEST, 2, 1, 0), 2)
+    coordinator.check()
+    assert coordinator.poll(30) == []
+    assert [grant.to for grant in coordinator.poll(31)] == [2]
+
+
 def test_server_refuses_a_file_that_it_cannot_use(short_recovery, tmp_path):
     (tmp_path / "letter").write_text("Dear Ada")
     with pytest.raises(ValueError, match="is not the file of a lock server"):
@@ -213,8 +247,9 @@ def test_timeout_of_zero_does_not_wait_for_another_holder(server: LockServer, mo
         with first, pytest.raises(TimeoutError, match="within 0 s: another client holds it"):
             await lock.acquire()
         async with lock:
-            with pytest.raises(TimeoutError, match="another task"):
-                await lock.acquire()
+            for timeout_s in (0.01, 0):
+                with pytest.raises(TimeoutError, match="has acquired this same object"):
+                    await lock.acquire(timeout_s)
 
     monkeypatch.setattr("patterns.easy.lock._TRY_S", 3600.0)
     first, second = Lock(server.endpoint, "cron"), Lock(server.endpoint, "cron", timeout_s=0)

@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+import time
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -303,3 +304,39 @@ def test_invalid_subscriber_option_is_refused(publisher: Publisher, name: str, v
     for make in (Subscriber, AsyncSubscriber):
         with pytest.raises(ValueError, match=name):
             make(publisher.endpoint, **{name: value})
+
+
+def waiting_subscriber(file: Path | None = None, **options) -> tuple[str, AsyncSubscriber]:
+    """Return a free endpoint, and a subscriber that connects to it only at its first read."""
+    with Publisher(ANY_PORT, file, initial={"older": 0}) as earlier:
+        pass
+    subscriber = AsyncSubscriber(earlier.endpoint, **options)
+    time.sleep(0.1)  # longer than a request takes
+    return earlier.endpoint, subscriber
+
+
+async def read(subscriber: AsyncSubscriber, count: int) -> list:
+    async with asyncio.timeout(10), subscriber:
+        return [(await subscriber.get()).value for _ in range(count)]
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+def test_subscriber_that_waited_for_the_publisher_gets_its_whole_run(tmp_path, monkeypatch, has_file) -> None:
+    monkeypatch.setattr("patterns.easy.subscriber._JOIN_S", 0.05)
+    file = tmp_path / "updates" if has_file else None
+    endpoint, subscriber = waiting_subscriber(file)
+    with Subscriber(endpoint) as blocking, Publisher(endpoint, file) as publisher:
+        for value in (1, 2, 3):
+            publisher.publish("count", value)
+        expected = [1, 2, 3, 0] if has_file else [1, 2, 3]
+        assert asyncio.run(read(subscriber, len(expected))) == expected
+        assert ("older" in blocking.snapshot()) == has_file
+
+
+def test_subscriber_that_waited_for_the_publisher_is_told_of_a_gap() -> None:
+    skips = []
+    endpoint, subscriber = waiting_subscriber(on_skip=skips.append)
+    with Publisher(endpoint, history_max_bytes=1) as publisher:
+        for value in (1, 2, 3):
+            publisher.publish("count", value)
+        assert asyncio.run(read(subscriber, 1)) == [3] and skips == [3]

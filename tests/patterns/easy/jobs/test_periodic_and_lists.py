@@ -82,3 +82,11 @@ def test_waiting_and_failed_jobs_are_listed_in_pages_with_arguments(queue, produ
     failed = producer.failed_jobs()
     assert [(job.arguments, job.keywords) for job in failed] == expected[::-1]
     assert asyncio.run(pages("failed_jobs")) == failed and producer.waiting_jobs() == []
+
+
+def test_cancelling_a_periodic_job_cancels_its_unfinished_run(queue, producer) -> None:
+    periodic = producer.with_options(every_s=0.01).submit_as("tick", "abs", -1)
+    other = producer.submit("abs", -2)
+    until(lambda: producer.queue_length() == 3, "a run waits for a worker")
+    assert periodic.cancel()
+    assert [job.id for job in producer.waiting_jobs()] == [other.id]

@@ -1,5 +1,6 @@
 """What a job queue keeps in its file instead of in memory, and what it does when the disk fails."""
 
+import asyncio
 import os
 import sqlite3
 import threading
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from patterns.easy import HandlerError, JobQueue, Producer
+from patterns.easy import AsyncProducer, HandlerError, JobQueue, Producer
 from patterns.easy.jobs import producer_io, server
 from patterns.easy.journal import JobsFile
 from tests.patterns.endpoints import ANY_PORT, worker_of
@@ -124,3 +125,52 @@ def test_stored_jobs_stay_in_neither_the_producer_nor_the_queue(queue, producer,
     assert kept_bytes < 2 << 20
     with worker_of(queue, len):
         assert [job.result(WITHIN_S) for job in jobs] == [1 << 17] * 32
+
+
+def test_full_disk_and_a_restart_add_no_attempt(tmp_path: Path, disk_is_full) -> None:
+    file, attempts = tmp_path / "jobs", []
+
+    def mail() -> None:
+        attempts.append(1)
+        raise OSError("the mail server is down")
+
+    with JobQueue(ANY_PORT, file, retry_after_s=1e-6) as queue, Producer(queue.endpoint) as producer:
+        job, marker = producer.submit(mail, tries=3), producer.submit(abs, -1)
+        disk_is_full.set()
+        with worker_of(queue, mail, abs):
+            marker.result(WITHIN_S)
+            with pytest.raises(TimeoutError):
+                job.result(0.1)
+            queue.close(grace_s=0)
+            disk_is_full.clear()
+            assert len(attempts) == 1
+            with JobQueue(queue.endpoint, file, retry_after_s=0.01), pytest.raises(HandlerError):
+                job.result(WITHIN_S)
+    assert len(attempts) == 3
+
+
+def test_existing_file_opens_without_a_write(tmp_path: Path) -> None:
+    JobsFile(tmp_path / "jobs").close()
+    with closing(JobsFile(tmp_path / "jobs")):
+        assert (tmp_path / "jobs-wal").stat().st_size == 0
+
+
+def test_cancellation_that_cannot_be_stored_says_so(queue, producer, disk_is_full) -> None:
+    async def cancel(job_id: bytes) -> None:
+        async with AsyncProducer(queue.endpoint) as other:
+            job = await other.job(job_id)
+            other._timeout_s = 0.01
+            await job.cancel()
+
+    job, second = producer.submit(abs, -1), producer.submit(abs, -2)
+    disk_is_full.set()
+    producer._timeout_s = 0.01
+    for attempt in (job.cancel, lambda: asyncio.run(cancel(second.id))):
+        with pytest.raises(TimeoutError, match=r"could not write its file.*only until the queue restarts"):
+            attempt()
+
+
+def test_periodic_run_that_cannot_be_stored_is_logged(producer, disk_is_full, caplog) -> None:
+    producer.with_options(every_s=0.01, delay_s=0.1).submit_as("tick", abs, -1)
+    disk_is_full.set()
+    until(lambda: "skipped a run of the periodic task 'abs'" in caplog.text, "the log names the task")
