@@ -80,7 +80,7 @@ class RelayLoop(Asgi):
         visitor, it = _Visitor(exchange, self._name), exchange.request
         request = Request(
             it.method, it.scheme, it.host, it.client, it.root, it.path, it.headers, it.size,
-            it.target, it.upgrade, more=it.more,
+            it.target, it.upgrade, more=it.more, changes=it.vouched,
         )  # fmt: skip
         try:
             if not (request.more or request.upgrade):

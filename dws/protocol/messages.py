@@ -1898,6 +1898,8 @@ class AppRequest(_Message, tag="app-request"):
         target: For a proxy, the path and query as received, if the sender has authorized every way to read
             them. Otherwise "".
         upgrade: The value of the Upgrade header, if `websocket` is set for a proxy. It can name any protocol.
+        vouched: For a proxy, the X-Forwarded-* and X-Real-IP headers that a rule or a login service has set,
+            or with None removed. A proxy drops such names from `headers`, which a visitor can supply.
     """
 
     call: U64
@@ -1918,6 +1920,7 @@ class AppRequest(_Message, tag="app-request"):
     is_screened: bool = False
     target: str = ""
     upgrade: str = ""
+    vouched: dict[str, str | None] = {}
 
 
 class AppGo(_Message, tag="app-go"):

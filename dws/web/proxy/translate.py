@@ -132,6 +132,7 @@ def app_request(
     message.raw_path = route.raw_path or ("" if "/../" in f"{request.path}/" else request.raw_path)
     if route.app.may_be_proxy:
         message.target, message.is_screened = route.target(request), True
+        message.vouched = {name: value for name, value in changes.items() if FORGEABLE.fullmatch(name)}
     # An app process could not tell a body from the first bytes of the new protocol.
     if request.known.upgrade and not it.size:
         message.upgrade = upgrade_of(request) if route.app.may_be_proxy else ""

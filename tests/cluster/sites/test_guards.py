@@ -15,6 +15,7 @@ import dws
 from dws.protocol.limits import MIB
 from dws.tenancy.records import Rule
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
+from tests.apps.served import ServedApp
 from tests.cluster.sites.test_proxies import upstream
 from tests.support.launcher.launch import launch
 from tests.support.ports import free_port
@@ -131,7 +132,7 @@ def shop(tmp_path_factory):
         with cluster.spawn("serve", "app", "shop:app", "--at", "/shop/app", cwd=directory) as app:
             try:
                 until(lambda: visit("/app/").status == 200, "the app responds")
-                yield SimpleNamespace(cluster=cluster, guard=guard, visit=visit, service=service)
+                yield SimpleNamespace(cluster=cluster, guard=guard, visit=visit, service=service, api=address)
             finally:
                 app.terminate()
 
@@ -206,6 +207,21 @@ def test_visitor_can_neither_supply_nor_remove_a_copied_header(shop, backend):
     assert shop.visit(f"{backend}/in/../out", SESSION).status == 400
     with pytest.raises(dws.Unsafe, match="weaken"):
         shop.cluster.admin.set_domain(HOST, rules=[Rule(forward_auth=url, copy_headers=copied[:1])])
+
+
+def test_served_proxy_passes_on_only_the_forwarded_headers_that_dws_has_set(shop, tmp_path):
+    url, copied = f"{shop.service.url}/oauth2/auth", ("X-Forwarded-User", "X-Forwarded-Email")
+    port = Rule(request_headers={"X-Forwarded-Port": "443"})
+    shop.guard(Rule(path="/served/in", forward_auth=url, copy_headers=copied), port)
+    names = [*copied, "X_Forwarded_User", "X-Forwarded-Groups", "X-Forwarded-Port", "X-Forwarded-For"]
+    forged = dict.fromkeys(names, "root") | {"Connection": "X-Forwarded-User"}
+    address = "http://" + shop.api.removeprefix("http://")
+    with ServedApp(shop.cluster, tmp_path / "log", address, "/shop/served", "--name", "served"):
+        until(lambda: shop.visit("/served/out").status == 200, "the proxy responds")
+        for path, user in (("/served/in", "ann"), ("/served/out", None)):
+            seen = json.loads(shop.visit(path, SESSION | forged).body)["headers"]
+            assert (seen.get("x-forwarded-user"), seen.get("x-forwarded-port")) == (user, "443")
+            assert "root" not in str(seen)
 
 
 def test_login_may_replace_authorization_and_never_learns_the_sites_password(shop):
