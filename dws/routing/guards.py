@@ -71,7 +71,8 @@ def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
     return tuple(guards)
 
 
-def guards_of_rules(rules: Iterable[CompiledRule]) -> tuple[Guard, ...]:
+@lru_cache(256)
+def guards_of_rules(rules: frozenset[CompiledRule]) -> tuple[Guard, ...]:
     """Return the guards of some rules, in the order in which they are checked."""
     ordered = sorted(rules, key=lambda it: (it.host, it.index))
     return _in_order(*(guard for it in ordered for guard in guards_of(it)))
@@ -99,7 +100,7 @@ class Guards:
     """
 
     def __init__(self, table: RouteTable, url: str, unmet: int = 0, *, is_plain: bool = False) -> None:
-        self.rules: set[CompiledRule] = set()
+        self.rules: frozenset[CompiledRule] = frozenset()
         """The domain's rules with guards that match any of `paths`."""
         self.paths: set[str] = set()
         """Every reading of the request's path, and the paths of the files that the response reveals."""
@@ -131,10 +132,8 @@ class Guards:
 
     def of_rules(self) -> tuple[Guard, ...]:
         """Return the guards of the domain's rules."""
-        asked = {it.source for it in self._asking}
-        return tuple(
-            it for it in guards_of_rules(self.rules) if type(it) is not Password or it.source in asked
-        )
+        guards, asked = guards_of_rules(self.rules), {it.source for it in self._asking}
+        return tuple(it for it in guards if type(it) is not Password or it.source in asked)
 
     def known_passwords(self) -> list[Password]:
         """Return the passwords that a browser may send, which it also does on an exempt path."""

@@ -177,7 +177,8 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
     else:
         guards = matcher.guards.all()
     uses_query = matcher.uses_query or type(action) in (Redirect, Canonical)
-    header_rules = tuple(it for it, _ in table.rules.matching(visit.path, visit.unmet) if it.rule.has_headers)
+    matching = table.rules.matching(visit.path, visit.unmet) if table.rules.has_headers else ()
+    header_rules = tuple(it for it, _ in matching if it.rule.has_headers)
     vary = table.rules.deciding_headers(matcher.guards.paths)
     own = [it.protection for it in matcher.guards.known_passwords()]
     if visit.is_previewing and (setting := setting_for(table.config, table.root + visit.path, True)):
@@ -201,7 +202,7 @@ def is_left_to_files(table: RouteTable, visit: Visit, rules: Rules, auth: AuthFi
 def has_same_rules(table: RouteTable, path: str, other: str) -> bool:
     """Return True if the same rules of a domain match two missing files, and none of them has an action."""
 
-    def rules_at(path: str) -> set[CompiledRule]:
+    def rules_at(path: str) -> frozenset[CompiledRule]:
         guards = Guards(table, name := name_of(table.root + path))
         guards.add_paths(path)
         guards.cover(name, {})
@@ -228,7 +229,7 @@ class _Matcher:
 
     def action(self, *, ignores_case: bool = True) -> Asking[Action]:
         table, visit = self._table, self._visit
-        if table.rules.all and (action := (yield from self._domain_rule())):
+        if table.rules.has_actions and (action := (yield from self._domain_rule())):
             return action
         if table.domain and (url := table.domain.redirect_to):
             location = url + visit.raw_path + (f"?{visit.query}" if visit.query else "")

@@ -71,6 +71,8 @@ class RuleSet:
                 self.all.append(_compiled(domain.host, index, rule, condition))
         self.conditions = list(conditions.items())
         self.has_proxies = any(it.proxy for it in self.all)
+        self.has_actions = any(it.rule.has_action for it in self.all)
+        self.has_headers = any(it.rule.has_headers for it in self.all)
         self.copied_headers = frozenset(name for it in self.all for name in it.rule.copy_headers)
         self._exact = RuleIndex((_pattern_of(it), it) for it in self.all)
         self.has_password_rules = any(it.rule.passwords or it.rule.no_password for it in self.all)
@@ -103,10 +105,10 @@ class RuleSet:
         exact = {form for it in paths for form in unicode_forms(it)}
         # An exception must hold for both readings, or `/open/..;/admin` would pass for `/open/*`.
         for forms, is_lenient in ((exact, False), (set(map(lenient_path, exact)), True)):
-            for rule in {it for form in forms for it, _ in self._guards.matching(form.lower())}:
-                exceptions = (it.lowered() if is_lenient else it for it in rule.exceptions)
-                is_excepted = any(it.match(form) is not None for it in exceptions for form in forms)
-                if not (is_excepted or rule.condition & unmet):
+            if not is_lenient or forms != exact:
+                matched = {it for form in forms for it, _ in self._guards.matching(form.lower())}
+            for rule in matched:
+                if not (rule.condition & unmet or (rule.exceptions and _excepts(rule, forms, is_lenient))):
                     found.add(rule)
         return found
 
@@ -130,6 +132,11 @@ class RuleSet:
 
 
 NO_DOMAIN_RULES: Final = RuleSet()
+
+
+def _excepts(rule: CompiledRule, paths: Collection[str], is_lenient: bool) -> bool:
+    exceptions = (it.lowered() if is_lenient else it for it in rule.exceptions)
+    return any(it.match(path) is not None for it in exceptions for path in paths)
 
 
 def _compiled(host: str, index: int, rule: Rule, condition: int) -> CompiledRule:

@@ -174,7 +174,7 @@ class Console:
         """Raise HttpError unless a request passes the guards that an admin has declared for the console."""
         rules = _rules_in(config)
         unmet = rules.unmet(request.method, host_of(request.known), request.headers.get_all)
-        guards = guards_of_rules(rules.guarding([request.path], unmet))
+        guards = guards_of_rules(frozenset(rules.guarding([request.path], unmet)))
         await self._guards.check(request, guards, copied=rules.copied_headers)
 
     async def _route(self, request: Exchange, reader: BodyReader) -> None:

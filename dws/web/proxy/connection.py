@@ -61,6 +61,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self.on_open: Callable[[asyncio.BaseTransport], None] | None = None
         self.on_close: Callable[[], object] | None = None
         self._buffer = buffer
+        self._loop = asyncio.get_running_loop()  # kept, because looking it up costs a system call
         self._tls, self._is_in_handshake = tls, tls is not None
         self._read_bytes = PART_MIN_BYTES
         self._parser: httptools.HttpResponseParser | None = None
@@ -155,7 +156,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         if self.is_closed:
             raise self._error or UpstreamError("the connection was closed")
         self.resume()
-        self._readable = asyncio.get_running_loop().create_future()
+        self._readable = self._loop.create_future()
         await self._readable
 
     def resume(self) -> None:
@@ -209,7 +210,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self.on_close()
 
     def pause_writing(self) -> None:
-        self._writable = asyncio.get_running_loop().create_future()
+        self._writable = self._loop.create_future()
 
     def resume_writing(self) -> None:
         if self._writable is not None:

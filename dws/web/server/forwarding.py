@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from dws.web.server.exchange import Exchange
@@ -22,6 +23,7 @@ FORGEABLE: Final = re.compile(r"x[\W_](forwarded[\W_].*|real[\W_]ip)")
 _FOLDED: Final = "".join(it.lower() if it.isalnum() else "-" for it in map(chr, range(128)))
 
 
+@lru_cache(64)  # small, because a visitor's names can be large
 def folded(name: str) -> str:
     """Return a header name as CGI, PHP and WSGI may read it. They take any punctuation for a hyphen."""
     return name.translate(_FOLDED)

@@ -5,6 +5,7 @@ Header values are Latin-1 text. No value can inject a line into a response.
 
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Final
 
@@ -42,6 +43,7 @@ class Spelling(dict[str, str]):
         return usual_spelling(name)
 
 
+@lru_cache(64)
 def usual_spelling(name: str) -> str:
     return name.title().replace("Websocket", "WebSocket")
 

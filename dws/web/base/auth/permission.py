@@ -63,9 +63,11 @@ class Permission:
 
     def has_token(self, request: Exchange) -> bool:
         """Return True if the request has an access key or a token of this cluster, even an invalid one."""
+        if not (fields := authorization(request)):
+            return False
         if has_access_key(request):
             return True
-        if not (self.has_keys and (fields := authorization(request))):
+        if not self.has_keys:
             return False
         import dws.auth.tokens  # loaded on first use, as in `verify`
 
