@@ -23,12 +23,12 @@ from dws.declared.plan import Change, plan, records_in_use
 from dws.declared.review import Review, SealSchedule, Step
 from dws.declared.scope import Scope
 from dws.declared.sections import SECTIONS, World
-from dws.declared.tables import blaming
+from dws.declared.tables import BadValue, blaming
 from dws.errors import BadRequest, Conflict, ErrorReason
 from dws.hazards import Consent, Hazard, Unsafe, unaccepted
 from dws.protocol.messages import Record
 from dws.protocol.names import CONFIG_PREFIX
-from dws.routing.domains import rule_hazards
+from dws.routing.review import rule_hazards
 from dws.sdk.audited import write_records
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
@@ -133,19 +133,22 @@ def apply(client: Client, path: str | os.PathLike[str], **options: Any) -> Appli
 async def export_async(client: ClientCalls, name: str = "") -> str:
     """Return the cluster's configuration as the text of a file, without secrets, like `dws export`.
 
-    With a `name`, the file leaves out what files with other names declare. By default it has everything, and
-    the name of the only file that has been applied, or else "main".
+    The file leaves out what files with other names declare, and a comment names those. The default `name` is
+    that of the only file that has been applied, or else "main".
     """
     world, _ = await _read_world(client, {})
     owners = world.config.declared_by
     names = set(owners.values())
+    name = name or (min(names) if len(names) == 1 else "main")
+    others = ", ".join(sorted(names - {name}))
     tables = (
         (section, title, section.table(record))
         for section in SECTIONS.values()
         for title, (page, record) in sorted(records_in_use(world, section).items())
-        if not name or owners.get(page, name) == name
+        if owners.get(page, name) == name
     )
-    return file_text(name or (names.pop() if len(names) == 1 else "main"), tables)
+    comment = f"# Other files declare further records: {others}. Export each by its name.\n" if others else ""
+    return comment + file_text(name, tables)
 
 
 def export(client: Client, name: str = "") -> str:
@@ -242,7 +245,9 @@ async def _reviewed(
         # Others may use the same file name, and what they declare must not count as dropped.
         marks = {DOMAINS + it: marks[DOMAINS + it] for it in before.domains if scope.is_own(it)}
     changes = await client.internal.runner.offload(plan, file, world, marks)
-    if await client.internal.identity():  # an access key may not even mark the schedule
+    if identity := await client.internal.identity():
+        _check_keeps_access(identity.author, changes)
+        # An access key may not even mark the schedule.
         changes = [it for it in changes if (it.page, it.action) != (SCHEDULE_PAGE, "mark")]
     if scope is not None:
         await scope.check_changes(client, changes)
@@ -257,6 +262,13 @@ async def _reviewed(
         hazards += unaccepted(rule_hazards(before, review.config, host), options.consent)
     # The domains of one folder may share a hazard.
     return steps, list({(it.text, tuple(it.names)): it for it in hazards}.values())
+
+
+def _check_keeps_access(author: str, changes: list[Change]) -> None:
+    for key in (it.new for it in changes if isinstance(it.old, AccessKey) and it.old.author == author):
+        if key.revoked_at or not key.admin:
+            advice = "keep it in the file as an admin key, or apply the file with another key or on a host"
+            raise BadValue(f"this run would lock out its own access key, {key.name}; {advice}")
 
 
 def _ownership_hazards(name: str, config: ClusterConfig, changes: list[Change]) -> Iterator[Hazard]:

@@ -19,7 +19,7 @@ from dws.errors import ErrorReason, NotAllowed, Refused
 from dws.hazards import ALLOW_LOSSES, Hazard, exposure
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, ClusterStatus, Record
-from dws.routing.domains import first_password_hazards
+from dws.routing.review import first_password_hazards
 from dws.sdk import config_calls, password_review, publication
 from dws.sdk.audited import RecordWrite, check_gateways_serve
 from dws.sdk.calls import ClientCalls
@@ -172,7 +172,8 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         return new, hazards
 
     async def _domain(self, old: Domain | None, new: Domain) -> list[Hazard]:
-        config, hazards = self.config, list[Hazard]()
+        config = self.config
+        hazards = await publication.action_removal_hazards(self, config, new)
         if new.needs_0_8:
             check_gateways_serve(self._world.status, "a domain's rules, aliases and listings")
         for name in {new.host, *new.aliases}.difference((old.host, *old.aliases) if old else ()):
@@ -182,7 +183,14 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
                 await config_calls.check_root_proxy(self, config, new.host)
             copies, hazards = await password_review.follow_domain(self, config, new)
             # The file's own passwords for a folder replace those that would follow the domain there.
-            self._extra += (it for it in copies if it.prefix not in self._protected)
+            copies = [it for it in copies if it.prefix not in self._protected]
+            # The file would not manage a copy of its own password, which would then outlast every change.
+            declared = (config.records.get(it) for it in config.declared_by)
+            hashes = {it.scrypt for it in declared if isinstance(it, SitePassword)}
+            if left := sorted({it.prefix for it in copies if it.scrypt in hashes}):
+                text = f"{new.host} would leave its declared passwords behind, and serve these folders"
+                hazards.append(exposure(text, f"write their `path` as {new.host}/PATH", left))
+            self._extra += (it for it in copies if it.scrypt not in hashes)
             self._extra += (it for it, _ in await self._as_site(top_folder(new.prefix)))
             hazards += await publication.domain_hazards(self, new)
             if old and old.prefix and new.prefix:

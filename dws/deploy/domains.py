@@ -10,7 +10,7 @@ from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.errors import Conflict, NotAllowed, NotFound, Refused
 from dws.hazards import Hazard
 from dws.protocol.names import CONFIG_PREFIX
-from dws.routing.domains import rule_hazards
+from dws.routing.review import rule_hazards
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client, calls_of

@@ -22,6 +22,8 @@ from dws.tenancy.proxies import TIMEOUT_MAX_S, checked_headers, checked_health_p
 from dws.tenancy.records import Rule
 
 RULES_MAX: Final = 1_000
+#: A maintenance page hides the other rules and the files only for a while.
+MAINTENANCE_STATUS: Final = 503
 #: The name of a rule's proxy contains the path, and must fit into a gateway's report.
 _PATH_MAX_BYTES: Final = 700
 _METHODS: Final = (
@@ -239,8 +241,7 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
 
 def _check_reachable(rules: Sequence[Rule], is_of_kind: Callable[[Rule], bool]) -> None:
     """Raise RuleError for a rule whose requests all go to an earlier one of its kind, or to any block."""
-    # A maintenance page is meant to hide the other rules for a while.
-    lasting = ((index, it) for index, it in enumerate(rules) if it.respond != 503)
+    lasting = ((index, it) for index, it in enumerate(rules) if it.respond != MAINTENANCE_STATUS)
     takers = RuleIndex((Pattern(it.path), (index, it)) for index, it in lasting if is_of_kind(it) or it.block)
     for index, rule in enumerate(rules):
         samples = _samples(rule.path)

@@ -24,13 +24,14 @@ from dws.protocol.messages import ABSENT, ANY, ClusterStatus, SpaceUse, Versions
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.namespace import FILES
 from dws.protocol.public_names import is_reserved_host
-from dws.routing.domains import checked_domain, rule_hazards
+from dws.routing.domains import checked_domain
+from dws.routing.review import rule_hazards
 from dws.sdk.audited import RecordWrite, author_of, check_gateways_serve, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.password_review import covers_anything, follow_domain, with_passwords
-from dws.sdk.publication import bucket_hazards, domain_hazards
+from dws.sdk.publication import action_removal_hazards, bucket_hazards, domain_hazards
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
@@ -589,7 +590,8 @@ class ConfigCalls(ClientCalls):
         if prefix == old.prefix:
             if domain != old:
                 after = config.changed(domains=config.domains | {host: domain})
-                require_accepted(rule_hazards(config, after, host), consent)
+                uncovered = await action_removal_hazards(self, config, domain)
+                require_accepted(rule_hazards(config, after, host) + uncovered, consent)
                 detail = ", ".join([*[f"HSTS {hsts_s} s"] * sets_hsts, *changes])
                 await self._change(domain, version, by, "domain set", host, detail)
                 if changes:

@@ -10,7 +10,7 @@ from dws.errors import BadRequest, NotConfigured
 from dws.hazards import Consent, exposure, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
-from dws.routing.domains import first_password_hazards
+from dws.routing.review import first_password_hazards
 from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
 from dws.sdk.calls import ClientCalls
 from dws.sdk.password_review import doubling_hazards, meant_prefix, new_password_hazards, password_time

@@ -4,10 +4,12 @@ import re
 import shlex
 from collections.abc import Callable, Collection, Sequence
 from os.path import commonprefix
+from posixpath import commonpath
 from typing import Final, NamedTuple
 
 from dws.access.exposure import is_password_file
 from dws.access.password_settings import setting_for
+from dws.access.path_patterns import Pattern
 from dws.access.public_access import PublicAccess
 from dws.access.replaced_pages import is_public, public_prefixes
 from dws.access.visibility import opened_examples, published_at, visibility
@@ -20,8 +22,9 @@ from dws.protocol.messages import List, is_upstream
 from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES
 from dws.protocol.urls import is_rules_file
-from dws.routing.domains import bypass_hazards
+from dws.routing.review import bypass_hazards, serves_file
 from dws.routing.table import Backend, RouteTable, compile_table
+from dws.routing.validation import MAINTENANCE_STATUS, takes_all
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import hidden_among
 from dws.sdk.inputs.name_order import unusual_first
@@ -187,19 +190,41 @@ async def root_proxy_hazards(client: ClientCalls, config: ClusterConfig, domain:
 async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazard]:
     """Return a hazard if the site would serve private files in the place of a proxy."""
     config = await client.internal.config()
-    domain, others = config.domains.get(proxy.host), config.proxies.get(proxy.host, ())
+    domain = config.domains.get(proxy.host)
     # A proxy at a site's root hides no file.
-    others = [it for it in others if it.path]
     if not (domain and domain.prefix and proxy.path):
         return []
-    if any(proxy.path.startswith(f"{it.path}/") for it in others):
+    others = [it for it in config.proxies.get(proxy.host, ()) if it.path != proxy.path]
+    after = config.changed(proxies=config.proxies | {proxy.host: others})
+    return await _uncovering_hazards(client, config, after, domain, proxy.path, "the proxy")
+
+
+async def action_removal_hazards(client: ClientCalls, config: ClusterConfig, new: Domain) -> list[Hazard]:
+    """Return a hazard if a domain would serve private files in the place of one of its present rules."""
+    old = config.domains.get(new.host)
+    if not (old and old.prefix and old.prefix == new.prefix):
         return []
-    inner = tuple(password_prefix(domain, it.path) for it in others if it.path != proxy.path)
-    served = await served_files(client, prefix := password_prefix(domain, proxy.path))
+    actions = [it for it in new.rules if it.has_action and it.respond != MAINTENANCE_STATUS]
+    ended = (it for it in old.rules if it.has_action and it not in actions)
+    folders = [Pattern(it.path).folder for it in ended if not any(takes_all(each, it) for each in actions)]
+    if not folders:
+        return []
+    after = config.changed(domains=config.domains | {new.host: new})
+    path = commonpath([f"{it}/" for it in folders]).rstrip("/")
+    return await _uncovering_hazards(client, config, after, new, path, "a rule")
+
+
+async def _uncovering_hazards(
+    client: ClientCalls, before: ClusterConfig, after: ClusterConfig, domain: Domain, path: str, cover: str
+) -> list[Hazard]:
+    served = await served_files(client, prefix := password_prefix(domain, path))
     # The files of a release are meant for visitors.
-    stored = (it for it in served.files if served.is_stored(it) and not it.startswith(inner))
-    private = [it for it in stored if _is_open(config, it, domain.host) and not _is_open(config, it)]
-    text = f"without the proxy, {domain.host} would publish the private files at its path"
+    stored = (it for it in served.files if served.is_stored(it))
+    private = [it for it in stored if _is_open(before, it, domain.host) and not _is_open(before, it)]
+    # Only one configuration's compiled rules are cached, so each gets a pass of its own.
+    private = [it for it in private if not serves_file(before, domain, it)]
+    private = [it for it in private if serves_file(after, domain, it)]
+    text = f"without {cover}, {domain.host} would publish the private files at its path"
     hazards = [exposure(text, "move or remove them first", unusual_first(private))] if private else []
     files = ((it, served.files[it]) for it in private)
     secrets = await secret_hazards_among(client, prefix, files, unlisted=served.unlisted if private else "")

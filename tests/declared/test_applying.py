@@ -17,6 +17,7 @@ from dws.declared import applying
 from dws.declared.file import read_file
 from dws.routing.validation import checked_rules
 from dws.tenancy.records import Rule
+from dws.tenancy.records.access_keys import token_of
 from tests.cluster.sites.test_password_settings import status
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.launch import launch
@@ -178,6 +179,38 @@ def test_password_moves_with_its_domain(file):
     for folder in "ab":
         file.apply(text % folder, env={"P": folder})
         assert [file.visit(), file.visit("/", f"ann:{folder}")] == [401, 200]
+
+
+def test_domain_takes_no_copy_of_a_password_that_the_file_gives_to_its_old_folder(file):
+    file.cluster.admin.put({f"/{file.name}/{it}/staff/index.html": b"home" for it in "ab"})
+    text = '[buckets.@]\npublic = false\n[domains."@.test"]\nsite = "/@/%s"\n'
+    text += '[[passwords]]\npath = "/@/a/staff"\nuser = "ann"\nsecret_env = "P"'
+    file.apply(text % "a", env={"P": "1"}, allow_public=True)
+    with pytest.raises(dws.Unsafe, match="leave its declared passwords behind"):
+        file.apply(text % "b")
+
+
+@pytest.mark.parametrize("action", ['proxy = ["localhost:9"]', 'redirect = "/"', "respond = 200"])
+def test_removal_of_an_action_does_not_uncover_private_files(file, action):
+    text = '[buckets.@]\npublic = false\n[domains."@.test"]\nsite = "/@"\nrules = [%s]'
+    covering = f'{{ path = "/int/*", {action} }}'
+    file.cluster.admin.put({f"/{file.name}/{it}": b"a" for it in ("index.html", "int/a.html")})
+    file.apply(text % f'{{ respond = 503 }}, {covering}, {{ path = "/up", respond = 200 }}')
+    assert file.apply(text % covering) == ["change domain"]
+    with pytest.raises(dws.Unsafe, match=r"private files.*int/a\.html"):
+        file.apply(text % "")
+    with pytest.raises(dws.Unsafe, match="private files"):
+        file.cluster.admin.set_domain(file.host, rules=[])
+    file.apply("", prune=True)
+
+
+def test_run_does_not_revoke_its_own_key_and_exports_only_its_own_records(file):
+    file.apply('[keys.@]\nadmin = true\nsecret_env = "S"', env={"S": "own-secret"})
+    own = file.cluster.laptop_environment | {"DWS_TOKEN": token_of(file.name, "own-secret")}
+    refused = file.cluster.command("apply", file.write(""), "--prune", env=own, check=False)
+    assert "would lock out its own access key" in refused.stderr
+    comment, _, rest = dws.export(file.cluster.admin, "other").partition("\n")
+    assert file.name in comment and file.name not in rest
 
 
 def test_command_keeps_the_mark_and_another_file_must_take_over(file, tmp_path):

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Refused
-from dws.routing.domains import checked_domain, rule_hazards
+from dws.routing.domains import checked_domain
+from dws.routing.review import rule_hazards
 from dws.routing.validation import RuleError
 from dws.tenancy.proxy_domains import served_prefix
 from dws.tenancy.records import Bucket, Domain, HostCertificate, ProxyUpstream, Rule, SitePassword, view_of
@@ -119,7 +120,10 @@ def test_view_of_a_rule_has_no_secret():
 
 OTHER, WILDCARD = Domain("b.test", "/shop/"), Domain("*.shop.test", "/shop/")
 LOCK, HOOK = SitePassword("/shop/", "ann"), Rule(path="/hook", no_password=True)
-LIFTS, BYPASS = "lift or weaken", "another address"
+LIFTS, BYPASS, UPSTREAM = "lift or weaken", "their files at another", "their upstream at another"
+DENIAL, APPS = Rule(path="/admin/*", respond=403), Rule(path="/:app/*", methods=("GET",), proxy=("a:1",))
+API, API_GUARD = Rule(path="/api/*", proxy=("a:1",), strip_prefix=True), replace(OFFICE, path="/api/admin/*")
+GUARDED_APP = Domain("b.test", is_for_proxies=True, rules=(replace(OFFICE, path="/*"), Rule(proxy=("a:1",))))
 
 
 @pytest.mark.parametrize(
@@ -153,6 +157,22 @@ LIFTS, BYPASS = "lift or weaken", "another address"
         (shop(), shop(OFFICE), (Domain("b.test", "/shop/open/"),), ""),
         (None, shop(), (replace(OTHER, rules=(OFFICE,)),), BYPASS),
         (shop(OFFICE), shop(OFFICE, hsts_s=1), (OTHER,), ""),
+        (shop(OFFICE), shop(OFFICE, prefix="/shop/admin/"), (), BYPASS),
+        (shop(OFFICE), shop(OFFICE, prefix="/shop/admin/a/"), (), BYPASS),
+        (shop(OFFICE), shop(OFFICE, prefix="/shop/v2/"), (), ""),
+        (None, shop(), (replace(OTHER, rules=(DENIAL,)),), BYPASS),
+        (shop(DENIAL, APPS), shop(APPS, DENIAL), (), LIFTS),
+        (shop(APPS, DENIAL), shop(replace(APPS, proxy=("b:1",)), DENIAL), (), ""),
+        (shop(DENIAL), shop(API, DENIAL), (), ""),
+        (shop(Rule(respond=404)), shop(API, Rule(respond=404)), (), ""),
+        (shop(API_GUARD, API), shop(API_GUARD, replace(API, path="/v2/*")), (), UPSTREAM),
+        (shop(API_GUARD, API), shop(API_GUARD, API, replace(API, path="/a/*", proxy=("a:1/admin",))), (),
+         UPSTREAM),
+        (shop(API_GUARD, API), shop(API_GUARD, replace(API, timeout="9s")), (), ""),
+        (None, shop(API), (GUARDED_APP,), UPSTREAM),
+        (None, shop(API), (GUARDED_APP, LOCK), ""),
+        (None, shop(replace(API, proxy=("b:1",))), (GUARDED_APP,), ""),
+        (shop(API), shop(API, hsts_s=1), (GUARDED_APP,), ""),
         (shop(), shop(listings=True), (), "names of the files"),
         (shop(), shop(listings=True), (LOCK,), ""),
         (None, shop(listings=True), (), ""),

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from dws.routing.domains import first_password_hazards, rule_hazards
+from dws.routing.review import first_password_hazards, rule_hazards
 from dws.routing.validation import RuleError, checked_rules
 from dws.tenancy.records import AccessKey, Domain, Rule, SitePassword
 from tests.routing.test_matcher import ACTIONS, HOST, LOGIN, METHODS, SITE, SPELLINGS, Shop, shop_with

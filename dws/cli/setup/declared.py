@@ -75,7 +75,7 @@ def _text(applied: "Applied") -> str:
 
 
 @click.command(epilog="\b\nExamples:\n  dws export > cluster.toml\n")
-@click.option("--name", default="", help="Give the file this name, and leave out what other files declare.")
+@click.option("--name", default="", help="The file's name. What other files declare is left out.")
 @client_options
 @pass_session
 def export(session: Session, /, name: str) -> None:
