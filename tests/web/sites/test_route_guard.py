@@ -54,8 +54,9 @@ def status_of(method: str, keyring: Keyring | None = None, path: str = "/_dws/ne
         link, application.apps, application.permission, application.proxies, Mock(), relays=Mock()
     )
     request = Mock(
-        method=method, path=path, raw_path=path, known=NO_FIELDS, headers=Fields(host=HOST, **fields)
-    )
+        method=method, path=path, raw_path=path, known=NO_FIELDS, headers=Fields(host=HOST, **fields),
+        connection=Mock(host="127.0.0.1"),
+    )  # fmt: skip
     asyncio.run(application.__rsgi__(request, request))
     [answer] = request.response_str.call_args_list
     return answer.args[0]
