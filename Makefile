@@ -30,7 +30,7 @@ PYTEST  = $(call pytest,$(VENV))
 # contiguous share of the tests, so tests that share a fixture stay together.
 SPREAD  = --dist worksteal -n $(PROCESSES)
 PROCESSES = 4
-test-slow: PROCESSES = 6
+test-slow: PROCESSES = 5
 # The code that also runs on macOS and Windows.
 CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.py)) \
           $(addprefix dws/,auth backup bulk client deploy filesystem importing sdk settings runtime/dns.py runtime/endpoints.py) \
@@ -90,7 +90,7 @@ test: $(STAMPS)/collected ## run the fast tests in four processes, shuffled; ORD
 	@$(PYTEST) $(SPREAD) -m 'not slow' -p randomly --randomly-seed $(ORDER) --randomly-dont-reset-seed \
 	    $(if $(FAST_TMP),--basetemp='$(FAST_TMP)')
 
-test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in six processes; needs chromium, chromium-driver, curl and wget
+test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in five processes; needs chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) -m slow
 
 test-all: test test-slow ## run test, then test-slow

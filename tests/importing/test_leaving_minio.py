@@ -162,6 +162,7 @@ def run_import(cluster, proxy, export):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_both_servers_give_the_same_answers_after_an_import(tmp_path):
     with (

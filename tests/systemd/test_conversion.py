@@ -15,7 +15,7 @@ from tests.systemd.several import ETCDS_PACKAGE, PAGE, needs_etcd, wait_until_re
 ADDRESSES = {"one": "192.0.2.11", "two": "192.0.2.12", "three": "192.0.2.13"}
 [CONVERT] = INSTALLING.commands("Convert to one service")
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(1800), needs_etcd]
 
 
 def identity(host: Host) -> object:
@@ -98,7 +98,6 @@ def test_separate_services_convert_and_then_grow_by_invitation(hosts: Hosts) -> 
     wait_until_redundant(third)
 
 
-@pytest.mark.release
 def test_commands_for_separate_services_restart_the_one_service(hosts: Hosts) -> None:
     first, *_ = hosts.values()
     first.run("/opt/dws/bin/dws setup; echo text | dws put - --to /page")
@@ -123,7 +122,6 @@ def start_etcd(host: Host) -> None:
     host.run(f"{ETCDS_PACKAGE}cat > /etc/default/etcd <<'END'\n{text}END\nsystemctl start --no-block etcd")
 
 
-@pytest.mark.release
 def test_hosts_with_the_operators_etcd_convert_one_by_one(hosts: Hosts) -> None:
     first, second, third = hosts.values()
     peers = INSTALLING.commands("Use your own etcd")[0].split()[-1]
