@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from ipaddress import ip_network
+from itertools import product
 from typing import Final
 from urllib.parse import unquote
 
@@ -196,22 +197,24 @@ def _opened_upstreams(before: ClusterConfig, after: ClusterConfig, new: Domain) 
     earlier = _proxies_of(before, old) if (old := before.domains.get(new.host)) else []
     for domain in (it for it in before.domains.values() if it.is_guarded):
         folders = [f"{it.path}/" for it in _proxies_of(before, domain)]
-        for path in _guarded_samples(domain, folders) if folders else ():
-            rules, proxy = _reading(before, domain.host, path)
+        methods = {"GET"}.union(*(it.methods for it in domain.rules))
+        for path, method in product(_guarded_samples(domain, folders), methods) if folders else ():
+            rules, proxy = _reading(before, domain.host, path, method)
             if rules and isinstance(proxy, Proxy):
                 sent = _base_of(proxy) + (path.removeprefix(proxy.path) if proxy.strip_prefix else path)
-                for way in _open_ways(after, doors, proxy, sent) - _open_ways(before, earlier, proxy, sent):
+                known = _open_ways(before, earlier, proxy, method, sent)
+                for way in _open_ways(after, doors, proxy, method, sent) - known:
                     yield from ((f"{domain.host}{it.path}", way) for it in rules)
 
 
-def _open_ways(config: ClusterConfig, doors: Iterable[Proxy], proxy: Proxy, sent: str) -> set[str]:
+def _open_ways(config: ClusterConfig, doors: list[Proxy], proxy: Proxy, method: str, sent: str) -> set[str]:
     """Return the addresses at which anyone can make one of the `doors` send a path to a proxy's upstream."""
     ways = set()
     for door in (it for it in doors if set(it.upstreams) & set(proxy.upstreams)):
         if sent.startswith(f"{_base_of(door)}/"):
             path = door.path * door.strip_prefix + sent.removeprefix(_base_of(door))
             has_password = setting_for(config, password_prefix(config.domains[door.host], path))
-            if not has_password and _reading(config, door.host, path) == ([], door):
+            if not has_password and _reading(config, door.host, path, method) == ([], door):
                 ways.add(door.host + path.removesuffix("-"))
     return ways
 
@@ -241,13 +244,15 @@ def serves_file(config: ClusterConfig, domain: Domain, name: str) -> bool:
     return _reading(config, domain.host, name[len(domain.prefix) - 1 :]) == ([], None)
 
 
-def _reading(config: ClusterConfig, host: str, path: str) -> tuple[list[Rule], Proxy | Rule | None]:
-    """Return the rules that restrict a plain GET of a path, and what answers it in place of a file.
+def _reading(
+    config: ClusterConfig, host: str, path: str, method: str = "GET"
+) -> tuple[list[Rule], Proxy | Rule | None]:
+    """Return the rules that restrict a request without headers, and what answers it in place of a file.
 
     A fixed refusal counts as a restriction of the answer that would follow.
     """
     table = compile_table(config, host, ())
-    unmet = table.rules.unmet("GET", host, lambda name: ())
+    unmet = table.rules.unmet(method, host, lambda name: ())
     rules = [it.rule for it in table.rules.guarding([path], unmet) if it.rule.restricts]
     for found, _ in table.rules.matching(path, unmet):
         if found.rule.respond in _DENIALS:

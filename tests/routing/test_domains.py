@@ -123,6 +123,7 @@ LOCK, HOOK = SitePassword("/shop/", "ann"), Rule(path="/hook", no_password=True)
 LIFTS, BYPASS, UPSTREAM = "lift or weaken", "their files at another", "their upstream at another"
 DENIAL, APPS = Rule(path="/admin/*", respond=403), Rule(path="/:app/*", methods=("GET",), proxy=("a:1",))
 API, API_GUARD = Rule(path="/api/*", proxy=("a:1",), strip_prefix=True), replace(OFFICE, path="/api/admin/*")
+POST_GUARD = replace(API_GUARD, methods=("POST",))
 GUARDED_APP = Domain("b.test", is_for_proxies=True, rules=(replace(OFFICE, path="/*"), Rule(proxy=("a:1",))))
 
 
@@ -169,6 +170,7 @@ GUARDED_APP = Domain("b.test", is_for_proxies=True, rules=(replace(OFFICE, path=
         (shop(API_GUARD, API), shop(API_GUARD, API, replace(API, path="/a/*", proxy=("a:1/admin",))), (),
          UPSTREAM),
         (shop(API_GUARD, API), shop(API_GUARD, replace(API, timeout="9s")), (), ""),
+        (shop(POST_GUARD, API), shop(POST_GUARD, replace(API, path="/v2/*")), (), UPSTREAM),
         (None, shop(API), (GUARDED_APP,), UPSTREAM),
         (None, shop(API), (GUARDED_APP, LOCK), ""),
         (None, shop(replace(API, proxy=("b:1",))), (GUARDED_APP,), ""),
