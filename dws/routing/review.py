@@ -75,7 +75,7 @@ def _lifted_denials(old: Sequence[Rule], new: Sequence[Rule]) -> Iterator[Rule]:
     for index, rule in enumerate(old):
         if rule.respond not in _DENIALS or any(it.block and takes_all(it, rule) for it in new):
             continue
-        at = next((at for at, it in enumerate(new) if it.respond >= 400 and takes_all(it, rule)), None)
+        at = next((at for at, it in enumerate(new) if it.respond in _DENIALS and takes_all(it, rule)), None)
         # A last rule for all paths is a default, and it is normal to add proxies above it.
         above = (it for it in new[:at] if it.proxy and rule.path != "/*")
         rivals = (it for it in above if overlap(*(f"{Pattern(each.path).folder}/" for each in (it, rule))))
@@ -195,10 +195,14 @@ def _opened_upstreams(before: ClusterConfig, after: ClusterConfig, new: Domain) 
     if not (doors := _proxies_of(after, new)):
         return
     earlier = _proxies_of(before, old) if (old := before.domains.get(new.host)) else []
+    reached = {up for door in doors for up in door.upstreams}
     for domain in (it for it in before.domains.values() if it.is_guarded):
+        senders: list[Rule | Proxy] = [*domain.rules, *before.proxies.get(domain.host, ())]
+        if reached.isdisjoint(up for it in senders for up in it.upstreams):
+            continue
         folders = [f"{it.path}/" for it in _proxies_of(before, domain)]
         methods = {"GET"}.union(*(it.methods for it in domain.rules))
-        for path, method in product(_guarded_samples(domain, folders), methods) if folders else ():
+        for path, method in product(_guarded_samples(domain, folders), methods):
             rules, proxy = _reading(before, domain.host, path, method)
             if rules and isinstance(proxy, Proxy):
                 sent = _base_of(proxy) + (path.removeprefix(proxy.path) if proxy.strip_prefix else path)

@@ -165,6 +165,8 @@ GUARDED_APP = Domain("b.test", is_for_proxies=True, rules=(replace(OFFICE, path=
         (shop(DENIAL, APPS), shop(APPS, DENIAL), (), LIFTS),
         (shop(APPS, DENIAL), shop(replace(APPS, proxy=("b:1",)), DENIAL), (), ""),
         (shop(DENIAL), shop(API, DENIAL), (), ""),
+        (shop(DENIAL), shop(Rule(respond=503)), (), LIFTS),
+        (shop(DENIAL), shop(Rule(respond=503), DENIAL), (), ""),
         (shop(Rule(respond=404)), shop(API, Rule(respond=404)), (), ""),
         (shop(API_GUARD, API), shop(API_GUARD, replace(API, path="/v2/*")), (), UPSTREAM),
         (shop(API_GUARD, API), shop(API_GUARD, API, replace(API, path="/a/*", proxy=("a:1/admin",))), (),
@@ -181,6 +183,9 @@ GUARDED_APP = Domain("b.test", is_for_proxies=True, rules=(replace(OFFICE, path=
     ],
 )  # fmt: skip
 def test_review_finds_only_the_changes_that_expose_something(old, new, others, hazard):
-    before, after = (config_of(PRIVATE, *others, *filter(None, [it])) for it in (old, new))
+    def stored(*records):
+        return (checked(it) if isinstance(it, Domain) else it for it in records if it)
+
+    before, after = (config_of(PRIVATE, *stored(*others, it)) for it in (old, new))
     found = [it.text for it in rule_hazards(before, after, SHOP.host)]
     assert len(found) == bool(hazard) and all(hazard in it for it in found)
