@@ -163,7 +163,7 @@ async def _read_world(client: ClientCalls, env: Mapping[str, str]) -> tuple[Worl
 
 
 async def apply_sent(client: ClientCalls, key: AccessKey, body: bytes) -> Applied:
-    """Apply, in a gateway, what `apply_file` has sent with a key that is no admin key."""
+    """Apply, in a gateway, what `apply_file` has sent with a non-admin key."""
     try:
         sent = msgpack.decode(body, type=_Sent)
     except (DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -1,4 +1,4 @@
-"""What an access key that is no admin key may apply: its own domains, with its own folders and upstreams.
+"""What a non-admin access key may apply: its own domains, with its own folders and upstreams.
 
 Such a key cannot open the tunnel, so a gateway plans and writes for it. The names in a file are checked
 before the plan, because even an empty plan would tell the key about another domain's settings.

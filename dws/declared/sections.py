@@ -76,7 +76,7 @@ class Section(ABC, Generic[_R]):
     """The `dws` command that manages the records."""
     record_type: type[_R]
     extras: ClassVar[Mapping[str, Any]] = {}
-    """The types of the keys that are no fields of the record."""
+    """The type of each TOML key that has no field in the record."""
     optional: ClassVar[_Texts] = ()
     """The values that stay as they are unless the file sets them, or did so last time."""
     is_named: ClassVar[bool] = True

@@ -27,7 +27,8 @@ Table = dict[str, Any]
 #: The keys and list positions that lead to a value.
 Place = tuple[str | int, ...]
 
-#: The fields that are no keys, by record type. The cluster sets them, or a section translates them itself.
+#: The fields that a file cannot set directly, by record type. The cluster fills them in, or the section
+#: derives them from other TOML keys.
 _MANAGED: Final = {
     "AccessKey": "name sealed_for withheld is_unrestricted imported_from made_by made_by_id",
     "BackupSchedule": "at with_versions without_versions",
@@ -114,7 +115,7 @@ def converted(value: object, kind: Any) -> Any:
 
 
 def values_of(record_type: type[Struct], given: object, extras: Mapping[str, Any]) -> Table:
-    """Return a table's values by field name. `extras` has the types of its keys that are no fields."""
+    """Return a table's values by field name. `extras` has the types of the keys without a field."""
     table, keys, values = converted(given, dict), keys_of(record_type), {}
     known = keys.keys() | extras.keys()
     for key, value in table.items():

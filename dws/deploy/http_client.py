@@ -31,7 +31,7 @@ _UNAVAILABLE: Final = (502, 503, 504)
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
 #: A client that accepts this type gets the hazards of a refused change, instead of a line of text.
 JSON_TYPE: Final = "application/json"
-#: The route at which a gateway applies a file for an access key that is no admin key. Reverse proxies that
+#: The route at which a gateway applies a file for a non-admin access key. Reverse proxies that
 #: forward the tunnel also forward the paths below it.
 APPLY: Final = "/_dws/tunnel/apply"
 _Result = TypeVar("_Result")

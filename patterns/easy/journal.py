@@ -174,7 +174,7 @@ class JobsFile(_File):
         self, job: bytes, outcome: bytes, number: int | None = None, call: bytes | None = b"",
         traceback: str = "",
     ) -> None:  # fmt: skip
-        """Store a job's outcome. Most finished jobs need no call, so `call` replaces it unless it is None."""
+        """Store a job's outcome. `call` replaces the stored task and arguments, and None keeps them."""
         statement = """
             UPDATE jobs SET outcome = ?, number = ?, call = coalesce(?, call), traceback = ? WHERE id = ?
             """

@@ -295,8 +295,10 @@ class _LocksIO:
         self._apply(claim, claim.member.request(time.monotonic()))
 
     def release(self, claim: _Claim, released: Promise, lingering: object = None) -> None:
-        """Release a lock, and keep a reference to `lingering` for a while. The future `released` resolves to
-        False if the lock had already been lost."""
+        """Release a lock. The future `released` resolves to False if the lock had already been lost.
+
+        `lingering` is the connection, which stays open for _LINGER_S so that the next lock can reuse it.
+        """
         now, is_held = time.monotonic(), self.is_held(claim)
         self._claims.pop(claim, None)
         self._lingering, self._linger_until = lingering, now + _LINGER_S

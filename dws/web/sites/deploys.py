@@ -1,4 +1,4 @@
-"""The server side of `dws deploy` over HTTP, and of `dws apply` with a key that is no admin key.
+"""The server side of `dws deploy` over HTTP, and of `dws apply` with a non-admin access key.
 
 A deploy is a series of requests to `/_dws/deploy/SITE/`. A POST runs one step, such as taking the site's
 lock. A PUT uploads a large file, with its hash as the query string. A request changes only the site in its
