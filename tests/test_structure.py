@@ -57,7 +57,7 @@ PURE_IN_IO_PACKAGES = (
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
     "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
     "dws.doctor.alerts.receivers", "dws.web.proxy.upstream_set", "dws.logs.redaction",
-    "dws.cli.upgrade.trial", "dws.bulk.undo.audit",
+    "dws.cli.upgrade.trial", "dws.bulk.undo.audit", "dws.web.base.verdicts",
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (

@@ -53,6 +53,11 @@ class Call:
         """When the upstream must have answered, or accepted more. None while the visitor is awaited."""
         self._upload: asyncio.Task[bool | None] | None = None
 
+    @property
+    def awaits_visitor(self) -> bool:
+        """True while the upstream has to wait for more of the request's body."""
+        return self._deadline is None
+
     async def send(self, connection: UpstreamConnection, head: bytes) -> None:
         """Send the request, and wait for the head of the response. Raises UpstreamError."""
         request, self.connection = self.request, connection

@@ -21,6 +21,7 @@ from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.web.base.content.reasons import explain
 from dws.web.base.link import ClusterLink
+from dws.web.base.verdicts import Streak
 from dws.web.proxy.connection import UpstreamError
 from dws.web.proxy.connector import Connector
 from dws.web.proxy.dialer import NotConnected
@@ -110,6 +111,10 @@ class Proxies:
     def reports(self) -> tuple[ProxyReport, ...]:
         relays = [it.relay for it in self._entries.values()][:PROXIES_MAX]
         return tuple(ProxyReport(it.proxy.name, it.proxy.changed_at, it.reports()) for it in relays)
+
+    def streaks(self) -> dict[str, tuple[Streak, ...]]:
+        """Return the results of each proxy's requests, with the upstreams in the order of `reports`."""
+        return {name: it.relay.streaks() for name, it in self._entries.items()}
 
     def announce(self, exchange: Exchange, name: str) -> None:
         """Give a proxy's response headers to any response that dws itself will send to this request."""

@@ -26,6 +26,7 @@ from dws.protocol.limits import KIB
 from dws.protocol.messages import DOWN, UNKNOWN, UP, UpstreamReport
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
+from dws.web.base.verdicts import Streak, is_failure
 from dws.web.proxy.call import Call, Visitor
 from dws.web.proxy.connection import ClosedEarly, UpstreamConnection, UpstreamError
 from dws.web.proxy.dialer import NotConnected
@@ -47,6 +48,8 @@ _T = TypeVar("_T")
 _PROBE_TIMEOUT_S: Final = 5.0
 #: `dws proxy add` waits for the first probe, and a slow home page says nothing about health.
 _FIRST_PROBE_TIMEOUT_S: Final = 2.0
+#: The longest wait for the home page of an upstream whose requests fail.
+_CHECK_TIMEOUT_S: Final = 10.0
 #: Docker accepts connections at the port of a stopped application, and closes them within this time.
 _HOLD_S: Final = 0.1
 #: A proxy's `health_body` is searched in this much of a response.
@@ -62,13 +65,9 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
     Without a health path, it is enough that a connection stays open. With `asks`, the report then also
     describes the answer to a request for the proxy's own path.
     """
-    target = proxy.health_path or ("/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
-    headers = [("user-agent", "dws-probe"), ("connection", "close")]
-    host = "" if "*" in proxy.host else proxy.host
-    request = Request("GET", "", host, "", "", "", headers, target=target)
+    target = proxy.health_path or _home_of(proxy)
     try:
-        address = parse_upstream(upstream.url, tls_name=proxy.tls_name)
-        head = request_head(request, address, proxy.request_headers)
+        head = _probe_head(proxy, upstream, target)
         connection = await connect(proxy, upstream)
     except HttpError as error:
         return UpstreamReport(DOWN, error.text)
@@ -88,6 +87,28 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
         elif status == 502:
             text += "; check whether it is another proxy, which may lead back to this one"
         return UpstreamReport(UP, text)
+
+
+async def _home_status(proxy: Proxy, upstream: ProxyUpstream, connect: Connect) -> int:
+    """Return the status with which an upstream answers a request for the proxy's own path, or 0."""
+    target = _home_of(proxy)
+    try:
+        head = _probe_head(proxy, upstream, target)
+        connection = await connect(proxy, upstream)
+    except (HttpError, NotConnected):
+        return 0
+    with closing(connection):
+        return (await _ask(connection, head, target, min(proxy.timeout_s, _CHECK_TIMEOUT_S)))[0]
+
+
+def _home_of(proxy: Proxy) -> str:
+    return "/" if proxy.strip_prefix else url_path(f"{proxy.path}/")
+
+
+def _probe_head(proxy: Proxy, upstream: ProxyUpstream, target: str) -> bytes:
+    headers = [("user-agent", "dws-probe"), ("connection", "close")]
+    request = Request("GET", "", "" if "*" in proxy.host else proxy.host, "", "", "", headers, target=target)
+    return request_head(request, parse_upstream(upstream.url, tls_name=proxy.tls_name), proxy.request_headers)
 
 
 async def _ask(
@@ -170,6 +191,10 @@ class Relay:
         """Return the health of the upstreams, in the order of the settings."""
         return tuple(self._upstreams.reports.values())
 
+    def streaks(self) -> tuple[Streak, ...]:
+        """Return the results of the upstreams' requests, in the order of the settings."""
+        return tuple(self._upstreams.streaks.values())
+
     async def first_probes(self) -> None:
         """Wait until the health of each upstream is known. Call this before the first request."""
         self._start_probes(monotonic())
@@ -189,7 +214,7 @@ class Relay:
         try:
             # Each upstream may fail on a reused connection and on a new one, and then one may restart.
             for _ in range(2 * len(self.proxy.upstreams) + 1):
-                server = self._upstreams.choose(dropped_by) or await self._wait_for_upstream(may_wait)
+                server = self._upstreams.choose(now, dropped_by) or await self._wait_for_upstream(may_wait)
                 if await self._try(call, server, dropped_by):
                     return
             raise self._outage()
@@ -221,7 +246,7 @@ class Relay:
         return bool(self._calls)
 
     async def _wait_for_upstream(self, may_wait: bool) -> _Server:
-        while (server := self._upstreams.choose()) is None:
+        while (server := self._upstreams.choose(monotonic())) is None:
             if not (may_wait and self._wake_at > -inf and self._upstreams.awaits_restart(monotonic())):
                 raise self._outage()
             self._wait_ended.clear()
@@ -250,9 +275,12 @@ class Relay:
             if call.is_stream:
                 # An idle stream is no load, and must not turn all other requests away from its upstream.
                 self._upstreams.ended(server)
+                self._note_status(call, server, connection.status)
                 if self._is_ending:
                     call.end_stream()
             await call.relay_response(connection)
+            if not call.is_stream:
+                self._note_status(call, server, connection.status)
         except NotConnected as error:
             server.responded_at = -inf
             self._log_change(server, error.report)
@@ -260,6 +288,8 @@ class Relay:
             self._schedule(now)
             return False
         except UpstreamError as error:
+            if not (call.is_stream or (is_reused and isinstance(error, ClosedEarly))):
+                self._note_failure(call, server, str(error))
             if isinstance(error, ClosedEarly):
                 server.responded_at = -inf
                 self._upstreams.suspect(server, monotonic())
@@ -282,6 +312,19 @@ class Relay:
                     _close_idle(server, inf)
         return True
 
+    def _note_status(self, call: Call, server: _Server, status: int) -> None:
+        if status < 400:
+            self._upstreams.served(server, call.request.method, call.request.target, monotonic())
+        elif is_failure(status):
+            self._note_failure(call, server, f"it responded with status {status}")
+
+    def _note_failure(self, call: Call, server: _Server, reason: str) -> None:
+        # An upstream may give up on a slow upload in any way.
+        if not call.awaits_visitor:
+            self._upstreams.request_failed(
+                server, call.request.method, call.request.target, reason, monotonic()
+            )
+
     def _start_probes(self, now: float) -> None:
         for server in self._upstreams.due_probes(now):
             self._start(self._probe(server))
@@ -296,6 +339,9 @@ class Relay:
         if report.state == UP:
             server.answer = report.text or server.answer
             report = UpstreamReport(UP, server.answer)
+            if self.proxy.host and self._upstreams.needs_check(server, monotonic()):
+                status = await _home_status(self.proxy, server.upstream, self._connect)
+                self._upstreams.checked(server, status, monotonic())
         self._log_change(server, report)
         self._upstreams.probed(server, report, now := monotonic())
         self._schedule(now)

@@ -6,6 +6,8 @@ Guarantees
   - While no upstream is healthy, requests wait for at most RESTART_S from the start of the outage. Later
     requests fail at once.
   - Each upstream has at most one probe in progress.
+  - An upstream whose requests keep failing gets one request every TRIAL_EVERY_S, while a better one is left.
+    Its failures must be confirmed by its home page, or by another upstream that serves the same request.
 """
 
 from collections.abc import Container, Hashable, Sequence
@@ -14,6 +16,7 @@ from typing import Final, Generic, TypeVar
 
 from dws.protocol.limits import UPSTREAM_TEXT_MAX
 from dws.protocol.messages import UNKNOWN, UP, UpstreamReport
+from dws.web.base.verdicts import FAILURES_MIN, Streak, is_failure
 
 #: How long requests wait for the restart of a proxy's last upstream.
 RESTART_S: Final = 5.0
@@ -21,6 +24,7 @@ RESTART_S: Final = 5.0
 PROBE_EVERY_S: Final = 5.0
 _DOWN_PROBE_EVERY_S: Final = 1.0
 _RESTART_PROBE_EVERY_S: Final = 0.2
+TRIAL_EVERY_S: Final = 10.0
 _USABLE: Final = (UP, UNKNOWN)
 
 Server = TypeVar("Server", bound=Hashable)
@@ -32,6 +36,12 @@ class UpstreamSet(Generic[Server]):
     def __init__(self) -> None:
         self.reports: dict[Server, UpstreamReport] = {}
         """The health of each upstream, in the configured order."""
+        self.streaks: dict[Server, Streak] = {}
+        """The results of each upstream's requests."""
+        self._trial_at: dict[Server, float] = {}
+        """The upstreams whose latest request failed, and when each may be tried again if it is failing."""
+        self._outdone: set[Server] = set()
+        """Those of them that failed a request which another upstream then served."""
         self._loads: dict[Server, int] = {}
         """The requests in progress, with the upstream whose turn is next first."""
         self._probe_at: dict[Server, float] = {}
@@ -44,16 +54,67 @@ class UpstreamSet(Generic[Server]):
         self._probe_at |= {it: now for it in servers if it not in self.reports}
         self.reports = {it: self.reports.get(it, UpstreamReport(UNKNOWN)) for it in servers}
         self._loads = {it: self._loads.get(it, 0) for it in servers}
+        self.streaks = {it: self.streaks.get(it, Streak()) for it in servers}
+        self._trial_at = {it: at for it, at in self._trial_at.items() if it in servers}
+        self._outdone.intersection_update(servers)
         self._note_outage(now)
 
     def usable(self, excluded: Container[Server] = ()) -> list[Server]:
         return [it for it in self._loads if self.reports[it].state in _USABLE and it not in excluded]
 
-    def choose(self, excluded: Container[Server] = ()) -> Server | None:
+    def choose(self, now: float, excluded: Container[Server] = ()) -> Server | None:
         """Return the upstream for a request, which counts as its load until `ended`, or None."""
-        if (server := min(self.usable(excluded), key=self._loads.__getitem__, default=None)) is not None:
+        usable = self.usable(excluded)
+        if self._trial_at:
+            resting = [
+                it for it, at in self._trial_at.items() if now < at and self.streaks[it].is_failing(now)
+            ]
+            usable = [it for it in usable if it not in resting] or usable
+        if (server := min(usable, key=self._loads.__getitem__, default=None)) is not None:
             self._loads[server] = self._loads.pop(server) + 1
+            if server in self._trial_at:
+                self._trial_at[server] = now + TRIAL_EVERY_S
         return server
+
+    def served(self, server: Server, method: str, target: str, now: float) -> None:
+        """Record that an upstream answered a request with a status below 400."""
+        if server not in self.streaks:
+            return
+        self.streaks[server].succeed(now)
+        if self._trial_at:
+            self._trial_at.pop(server, None)
+            self._outdone.discard(server)
+            for other in self._trial_at:
+                if (streak := self.streaks[other]).has_failed(method, target):
+                    streak.confirm(streak.failed_at[-1])
+                    self._outdone.add(other)
+
+    def request_failed(self, server: Server, method: str, target: str, reason: str, now: float) -> None:
+        """Record that an upstream answered a request with a server error, or gave no complete response."""
+        if (streak := self.streaks.get(server)) is not None:
+            was_suspect = streak.is_suspect(now)
+            streak.fail(method, target, reason, now)
+            self._trial_at[server] = now + TRIAL_EVERY_S
+            if not was_suspect and streak.count >= FAILURES_MIN:
+                self.suspect(server, now + _RESTART_PROBE_EVERY_S)
+
+    def needs_check(self, server: Server, now: float) -> bool:
+        """Return True if an upstream's probe should also request the home page, for `checked`."""
+        return (
+            server in self._trial_at and server not in self._outdone and self.streaks[server].is_suspect(now)
+        )
+
+    def checked(self, server: Server, status: int, now: float) -> None:
+        """Record the status of an upstream's home page, which is 0 without a response."""
+        if not self.needs_check(server, now):
+            return
+        if not status or is_failure(status):
+            self.streaks[server].confirm(now)
+        elif status >= 400:
+            self.streaks[server].confirm_if_widespread()  # many APIs have no home page
+        else:
+            self.streaks[server].succeed(now)
+            del self._trial_at[server]
 
     def ended(self, server: Server) -> None:
         if server in self._loads:

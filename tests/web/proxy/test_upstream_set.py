@@ -2,11 +2,13 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.protocol.messages import DOWN, UP, UpstreamReport
-from dws.web.proxy.upstream_set import PROBE_EVERY_S, RESTART_S, UpstreamSet
+from dws.web.base.verdicts import FAILURES_MIN, QUIET_S
+from dws.web.proxy.upstream_set import PROBE_EVERY_S, RESTART_S, TRIAL_EVERY_S, UpstreamSet
 
 HEALTHY, REFUSED = UpstreamReport(UP), UpstreamReport(DOWN, "refused")
 STEPS = ["submit", "end", "fail", "pass", "wait"]
@@ -22,7 +24,7 @@ def healthy(servers):
 
 
 def short_request(upstreams):
-    upstreams.ended(server := upstreams.choose())
+    upstreams.ended(server := upstreams.choose(0.0))
     return server
 
 
@@ -33,7 +35,7 @@ def test_idle_upstreams_take_turns():
 
 def test_busy_upstream_is_passed_over():
     upstreams = healthy("abc")
-    assert upstreams.choose() == "a"
+    assert upstreams.choose(0.0) == "a"
     assert [short_request(upstreams) for _ in range(4)] == [*"bcbc"]
 
 
@@ -52,28 +54,28 @@ def test_failed_upstream_gets_no_request_until_a_probe_succeeds():
 def test_request_waits_for_the_restart_of_the_only_upstream():
     upstreams = healthy("a")
     upstreams.failed("a", REFUSED, 1.0)
-    assert (upstreams.choose(), upstreams.awaits_restart(2.0)) == (None, True)
+    assert (upstreams.choose(0.0), upstreams.awaits_restart(2.0)) == (None, True)
     assert upstreams.due_probes(2.0) == ["a"]
     upstreams.probed("a", HEALTHY, 3.0)
-    assert (upstreams.awaits_restart(3.0), upstreams.choose()) == (False, "a")
+    assert (upstreams.awaits_restart(3.0), upstreams.choose(0.0)) == (False, "a")
 
 
 def test_requests_fail_at_once_after_the_wait_for_a_restart():
     upstreams = healthy("a")
     upstreams.failed("a", REFUSED, 1.0)
     upstreams.probed("a", REFUSED, 2.0)
-    assert (upstreams.choose(), upstreams.awaits_restart(1.0 + RESTART_S)) == (None, False)
+    assert (upstreams.choose(0.0), upstreams.awaits_restart(1.0 + RESTART_S)) == (None, False)
 
 
 def test_repeated_request_avoids_the_upstreams_that_dropped_it():
     upstreams = healthy("ab")
-    assert [upstreams.choose(it) for it in ("a", "a", "ab")] == ["b", "b", None]
+    assert [upstreams.choose(0.0, it) for it in ("a", "a", "ab")] == ["b", "b", None]
 
 
 def test_change_keeps_the_health_of_an_upstream_that_stays():
     upstreams = healthy("ab")
     upstreams.failed("a", REFUSED, 1.0)
-    upstreams.choose()
+    upstreams.choose(0.0)
     upstreams.configure("ac", 1.0)
     assert [it.state for it in upstreams.reports.values()] == ["down", "unknown"]
     assert {short_request(upstreams) for _ in range(3)} == {"c"}
@@ -89,9 +91,9 @@ def test_each_request_goes_to_a_least_loaded_healthy_upstream_or_fails_in_time(s
     for step, server in steps:
         up_at = now if len(down) < 3 else up_at
         if step == "submit" and len(down) == 3:
-            assert (upstreams.choose(), upstreams.awaits_restart(now)) == (None, now < up_at + RESTART_S)
+            assert (upstreams.choose(0.0), upstreams.awaits_restart(now)) == (None, now < up_at + RESTART_S)
         elif step == "submit":
-            loads, chosen = Counter(running), upstreams.choose()
+            loads, chosen = Counter(running), upstreams.choose(0.0)
             assert chosen not in down and loads[chosen] == min(loads[it] for it in set("abc") - down)
             running.append(chosen)
         elif step == "end" and running:
@@ -104,3 +106,82 @@ def test_each_request_goes_to_a_least_loaded_healthy_upstream_or_fails_in_time(s
             upstreams.probed(server, HEALTHY, now)
         elif step == "wait":
             now += 2.0
+
+
+def fail_requests(upstreams, server, targets, now=1.0):
+    for target in targets:
+        upstreams.request_failed(server, "GET", target, "status 500", now)
+
+
+def chosen(upstreams, now):
+    servers = []
+    for _ in range(4):
+        upstreams.ended(server := upstreams.choose(now))
+        servers.append(server)
+    return "".join(sorted(servers))
+
+
+ONE_URL, MANY_PATHS = [f"/boom?{it}" for it in range(FAILURES_MIN)], [f"/{it}" for it in range(FAILURES_MIN)]
+
+
+@pytest.mark.parametrize(
+    ("targets", "home_status", "servers"),
+    [
+        (ONE_URL, 0, "bbbb"),
+        (ONE_URL, 500, "bbbb"),
+        (ONE_URL, 200, "aabb"),
+        (ONE_URL, 404, "aabb"),
+        (MANY_PATHS, 302, "aabb"),
+        (MANY_PATHS, 404, "bbbb"),
+        (MANY_PATHS[1:], 500, "aabb"),
+    ],
+)
+def test_home_page_decides_whether_failed_requests_take_an_upstream_out(targets, home_status, servers):
+    upstreams = healthy("ab")
+    fail_requests(upstreams, "a", targets)
+    assert chosen(upstreams, 1.0) == "aabb"
+    assert upstreams.due_probes(1.2) == ["a"] * (len(targets) == FAILURES_MIN)
+    upstreams.checked("a", home_status, 1.2)
+    assert chosen(upstreams, 2.0) == servers
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "servers"),
+    [("GET", "/cart?id=1", "bbbb"), ("GET", "/cart?id=2", "aabb"), ("HEAD", "/cart?id=1", "aabb")],
+)
+def test_upstream_is_taken_out_if_another_serves_the_same_request(method, target, servers):
+    upstreams = healthy("ab")
+    fail_requests(upstreams, "a", ["/cart?id=1"] * FAILURES_MIN)
+    upstreams.served("b", method, target, 1.1)
+    upstreams.checked("a", 200, 1.2)
+    assert chosen(upstreams, 2.0) == servers
+
+
+def failing(servers, failed):
+    upstreams = healthy(servers)
+    for server in failed:
+        fail_requests(upstreams, server, ONE_URL)
+        upstreams.checked(server, 500, 1.0)
+    return upstreams
+
+
+def test_failing_upstreams_stay_in_use_if_no_better_one_is_left():
+    assert chosen(failing("ab", "ab"), 2.0) == "aabb"
+    upstreams = failing("ab", "a")
+    upstreams.failed("b", REFUSED, 1.0)
+    assert chosen(upstreams, 2.0) == "aaaa"
+
+
+def test_failing_upstream_gets_one_trial_request_and_returns_when_it_succeeds():
+    upstreams, now = failing("ab", "a"), 1.0 + TRIAL_EVERY_S
+    assert (chosen(upstreams, now), chosen(upstreams, now + 1)) == ("abbb", "bbbb")
+    upstreams.served("a", "GET", "/", now + 1)
+    assert chosen(upstreams, now + 1) == "aabb"
+
+
+def test_failing_upstream_returns_without_a_visitor_when_its_home_page_works():
+    upstreams = failing("ab", "a")
+    upstreams.checked("a", 500, QUIET_S)
+    assert upstreams.streaks["a"].is_failing(QUIET_S + 5)
+    upstreams.checked("a", 200, QUIET_S + 5)
+    assert not upstreams.streaks["a"].is_failing(QUIET_S + 5)

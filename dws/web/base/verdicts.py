@@ -1,0 +1,79 @@
+"""Decides from the results of requests whether a domain, a bucket or an upstream is failing. It does no I/O.
+
+Guarantees
+  - Something is failing only after FAILURES_MIN failures in a row, and SETTLE_S without a success.
+  - Failures alone never decide, because a stranger can repeat a request that an application cannot handle.
+    The caller must `confirm` them with evidence that other requests fail too.
+  - One success ends a verdict. So does QUIET_S without a failure or a confirmation.
+  - A client's error, such as a 404, is neither a success nor a failure.
+"""
+
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from dws.protocol.limits import UPSTREAM_TEXT_MAX
+
+FAILURES_MIN: Final = 5
+SETTLE_S: Final = 3.0
+QUIET_S: Final = 60.0
+#: Failures at this many paths are not the fault of one URL.
+_PATHS_MIN: Final = 3
+
+
+def is_failure(status: int) -> bool:
+    """Return True for a server error. 501 and 505 are responses to a client's unusual method or version."""
+    return status >= 500 and status not in (501, 505)
+
+
+class Streak(Struct, array_like=True, gc=False):
+    """The failures since the last success. The times are monotonic, so the workers of a host share them.
+
+    Attributes:
+        failed_at: The times of the latest FAILURES_MIN failures, oldest first.
+        requests: For the latest paths that failed, the hashes of the path and of its latest request.
+        reason: Why the latest request failed.
+    """
+
+    succeeded_at: float = -inf
+    confirmed_at: float = -inf
+    count: int = 0
+    failed_at: tuple[float, ...] = ()
+    requests: tuple[tuple[int, int], ...] = ()
+    reason: str = ""
+
+    def succeed(self, now: float) -> None:
+        self.succeeded_at = now
+        if self.count:
+            self.count, self.failed_at, self.requests, self.reason = 0, (), (), ""
+
+    def fail(self, method: str, target: str, reason: str, now: float) -> None:
+        self.count, self.reason = self.count + 1, reason[:UPSTREAM_TEXT_MAX]
+        self.failed_at = (*self.failed_at, now)[-FAILURES_MIN:]
+        latest = dict(self.requests) | {hash(target.partition("?")[0]): hash((method, target))}
+        self.requests = tuple(latest.items())[-FAILURES_MIN:]
+
+    def confirm(self, now: float) -> None:
+        """Record evidence that the failures are not the fault of their requests."""
+        self.confirmed_at = now
+
+    def confirm_if_widespread(self) -> None:
+        """Confirm failures at several paths. Use this where no better evidence is available."""
+        if len(self.requests) >= _PATHS_MIN:
+            self.confirm(self.failed_at[-1])
+
+    def has_failed(self, method: str, target: str) -> bool:
+        return hash((method, target)) in dict(self.requests).values()
+
+    def is_suspect(self, now: float) -> bool:
+        """Return True if enough requests have failed recently, with or without a confirmation."""
+        return self.count >= FAILURES_MIN and now < max(self.failed_at[-1], self.confirmed_at) + QUIET_S
+
+    def is_failing(self, now: float) -> bool:
+        is_confirmed = self.confirmed_at > self.succeeded_at
+        return is_confirmed and now >= self.succeeded_at + SETTLE_S and self.is_suspect(now)
+
+    @property
+    def text(self) -> str:
+        return f"the last {self.count:,} requests failed: {self.reason}"[:UPSTREAM_TEXT_MAX]
