@@ -143,6 +143,9 @@ def server_context() -> ssl.SSLContext:
     """Return a context with the TLS settings of every dws server, and no certificate yet."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= ssl.OP_NO_RENEGOTIATION
+    # All of Python's ciphers are strong, and a client knows which is the fastest on its hardware.
+    context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
+    context.num_tickets = 1  # each resumed session gets a new one
     return context
 
 
