@@ -97,7 +97,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     def write(self, data: bytes) -> None:
         if not self._transport.is_closing():
-            self._transport.write(self._tls.encrypt(data) if self._tls else data)
+            self._transport.writelines(self._tls.encrypt(data) if self._tls else [data])
 
     async def drained(self) -> bool:
         """Wait until the kernel has taken all output. Return False if the connection has closed instead."""

@@ -66,7 +66,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.writer = ResponseWriter(self._transport, self._socket, self.tls)
+        self.writer = ResponseWriter(self._transport, self._socket, self.tls, self.service.spare_buffers)
         self.protocol = Http1(self, self._left)
         self.service.connections.add(self)
 
@@ -125,8 +125,7 @@ class Connection(asyncio.BufferedProtocol):
             self._transport.write(tls.pending())
             self.abort()
             return b""
-        self._transport.write(tls.pending())
-        if data and not self._is_negotiated and not self._transport.is_closing():
+        if data and not self._is_negotiated:
             self._is_negotiated = True
             if tls.is_http2:
                 self._change_protocol(Http2(self))
@@ -176,6 +175,9 @@ class Connection(asyncio.BufferedProtocol):
         if writer.waiting_bytes:
             self.active_at = self.service.now
             writer.flush()
+        # TLS messages wait until here, so that a session ticket leaves in one write with the first response.
+        if self.tls is not None and (pending := self.tls.pending()) and not self._transport.is_closing():
+            self._transport.write(pending)
         if protocol is not None and not protocol.room_bytes():
             self._pause(True)
         elif self._is_paused:
@@ -191,6 +193,7 @@ class Connection(asyncio.BufferedProtocol):
         """Close the connection if the client has exceeded a timeout."""
         if self._transport.is_closing():
             return
+        self.writer.tick()
         if self.writer.is_stalled(now):
             self.abort()
         elif self.writer.is_blocked:

@@ -27,7 +27,7 @@ from dws.web.server.nghttp2.session import (
     Session,
     StreamClosed,
 )
-from dws.web.server.writer import PIECE_BYTES, STALLED_S
+from dws.web.server.writer import STALLED_S
 
 _log = logging.getLogger("dws.http.http2")
 
@@ -41,12 +41,9 @@ DISCARD_S: Final = 5.0
 _DISCARD_WINDOW_BYTES: Final = 1024 * MIB
 #: The shortest turn of a response, which is one frame of the default size.
 _TURN_MIN_BYTES: Final = 16 * KIB
-#: The writes to one client, and the turns in one write, before the connection yields to the others.
-_WRITES_AT_ONCE: Final = 8
+#: The most bytes for one client, and the turns in one write, before the connection yields to others.
+_BYTES_AT_ONCE: Final = 512 * KIB
 _TURNS_PER_WRITE: Final = 128
-#: A client that has taken this much since the last tick gets larger writes, which save CPU time.
-_FAST_CLIENT_BYTES: Final = 8 * MIB
-_LARGE_WRITE_BYTES: Final = 256 * KIB
 #: The events of one client that are handled before the connection yields to the others.
 _EVENTS_AT_ONCE: Final = 64
 #: The most that an upload's receive window grows by. It fills 300 Mbit/s at a round trip of 100 ms.
@@ -111,8 +108,6 @@ class Http2:
         #: The rate at which the client opens its windows, and the body bytes sent since the last tick.
         self._rate = MinimumRate()
         self._ticked_at, self._sent_bytes = service.now, 0
-        #: Large writes need a spare buffer, because one stays in memory if the client stalls.
-        self._large_writes = Claim(service.spare_buffers)
         self._idle_since, self._idle_s = service.now, IDLE_S
         self._announcement_deadline: float | None = None
         self._is_ending = False
@@ -212,28 +207,26 @@ class Http2:
 
     def flush(self) -> bool:
         session, writer = self._session, self.connection.writer
-        for _ in range(_WRITES_AT_ONCE):
+        write_bytes = writer.piece_bytes()
+        for _ in range(_BYTES_AT_ONCE // write_bytes):
             if writer.is_blocked:
                 return bool(self.unparsed)
             # This closes the streams that the library has reset, before they get a turn.
             session.serialize()
             self._handle_events()
             if not session.has_ended:
-                self._take_turns()
+                self._take_turns(write_bytes)
             self._write()
             if session.has_ended:
                 self.connection.stop_input()
-            if not self._ready or self._large_writes.amount:
+            if not self._ready:
                 break
         return bool(self._ready or self.unparsed)
 
-    def _take_turns(self) -> None:
+    def _take_turns(self, write_bytes: int) -> None:
         """Serialize the responses in turn, until there is enough for one write."""
         ready, size_bytes = self._ready, 0
         window_bytes = self._session.connection_window_bytes()
-        is_fast = self._sent_bytes >= _FAST_CLIENT_BYTES
-        may_write_more = is_fast and (self._large_writes.amount or self._large_writes.try_add(1))
-        write_bytes = _LARGE_WRITE_BYTES if may_write_more else PIECE_BYTES
         for _ in range(_TURNS_PER_WRITE):
             if not ready or size_bytes >= write_bytes:
                 return
@@ -341,7 +334,6 @@ class Http2:
             self._terminate(ErrorCode.NO_ERROR)
         is_too_slow = not self._rate.update(now - self._ticked_at, self._sent_bytes)
         self._ticked_at, self._sent_bytes = now, 0
-        self._large_writes.release()
         for stream, exchange in list(self._open.values()):
             stream.recent_bytes = 0
             if stream.id not in self._blocked:
@@ -377,6 +369,5 @@ class Http2:
     def stop(self) -> None:
         for stream, exchange in list(self._open.values()):
             self._cancel(stream, exchange)
-        self._large_writes.release()
         self._unstarted.clear()
         self.unparsed.clear()

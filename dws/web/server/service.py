@@ -30,7 +30,7 @@ from dws.web.server.writer import ClientGone
 
 _log = logging.getLogger("dws.http.service")
 
-#: The HTTP/2 connections that may use large writes at the same time.
+#: The connections that may write large pieces at the same time.
 SPARE_BUFFERS: Final = 32
 #: With more connections than this, idle ones are closed sooner. Each takes a file and up to about 100 KiB.
 CROWDED_CONNECTIONS: Final = 1000

@@ -56,12 +56,13 @@ class Tls:
                 self.has_ended = True  # after this side's own close_notify
         return b"".join(parts)
 
-    def encrypt(self, data: bytes | memoryview) -> bytes:
-        if len(data) > _STEP_BYTES:
-            view, starts = memoryview(data), range(0, len(data), _STEP_BYTES)
-            return b"".join([self.encrypt(view[start : start + _STEP_BYTES]) for start in starts])
-        self._session.write(data)
-        return self.pending()
+    def encrypt(self, data: bytes | memoryview) -> list[bytes]:
+        """Return the records for `data`, in parts, because joining them would copy them once more."""
+        view, parts = memoryview(data), []
+        for start in range(0, len(view), _STEP_BYTES):
+            self._session.write(view[start : start + _STEP_BYTES])
+            parts.append(self._outgoing.read())
+        return parts
 
     def pending(self) -> bytes:
         return self._outgoing.read()

@@ -13,10 +13,14 @@ from typing import Final, Protocol
 
 from dws.primitives.minimum_rate import PAUSE_MAX_S, MinimumRate
 from dws.protocol.limits import KIB, MIB
+from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.tls import Tls
 
-#: The maximum number of bytes copied at once, for encryption or to combine small writes.
+#: The bytes that are copied at once, for encryption or to combine small writes.
 PIECE_BYTES: Final = 64 * KIB
+#: A client that takes this much between two ticks gets larger pieces, which save CPU time.
+_FAST_CLIENT_BYTES: Final = 2 * MIB
+_LARGE_PIECE_BYTES: Final = 256 * KIB
 #: The bytes sent to one client before yielding to other connections.
 _TURN_BYTES: Final = 2 * MIB
 #: The bytes that are copied for a full socket, only so that the transport reports when it is writable again.
@@ -71,7 +75,9 @@ def undelivered_bytes(transport: asyncio.WriteTransport, descriptor: int) -> int
 class ResponseWriter:
     """The output queue of one connection. `socket` is the transport's file descriptor."""
 
-    def __init__(self, transport: asyncio.Transport, socket: int, tls: Tls | None) -> None:
+    def __init__(
+        self, transport: asyncio.Transport, socket: int, tls: Tls | None, spare_buffers: SharedBudget
+    ) -> None:
         self.tls = tls
         self.waiting_bytes = 0
         self.is_blocked = False
@@ -80,7 +86,9 @@ class ResponseWriter:
         self._transport = transport
         self._socket = socket
         self._waiting: deque[bytes | memoryview | ContentRange] = deque()
-        self._sent_bytes = 0
+        self._sent_bytes = self._bytes_at_tick = 0
+        #: Large pieces need a spare buffer, because one stays in memory if the client stalls.
+        self._spare_buffer = Claim(spare_buffers)
         self._rate = MinimumRate()
         #: When the socket was last found full, and the bytes that the client had received until then.
         self._checked: tuple[float, int] | None = None
@@ -90,6 +98,21 @@ class ResponseWriter:
     def add(self, part: bytes | memoryview | ContentRange) -> None:
         self._waiting.append(part)
         self.waiting_bytes += len(part)
+
+    def piece_bytes(self) -> int:
+        """Return how much to write at once."""
+        if not self._spare_buffer.amount and self._is_fast():
+            self._spare_buffer.try_add(1)
+        return _LARGE_PIECE_BYTES if self._spare_buffer.amount else PIECE_BYTES
+
+    def _is_fast(self) -> bool:
+        return self._sent_bytes - self._bytes_at_tick >= _FAST_CLIENT_BYTES
+
+    def tick(self) -> None:
+        """Give up the spare buffer if the client has slowed down. Call this once a second."""
+        if not (self.is_blocked or self._is_fast()):
+            self._spare_buffer.release()
+        self._bytes_at_tick = self._sent_bytes
 
     def send(self, piece: bytes) -> None:
         """Send a piece without queueing it, for a caller that keeps its own queues and heeds `is_blocked`."""
@@ -133,15 +156,16 @@ class ResponseWriter:
     def _piece(self) -> bytes | memoryview:
         """Dequeue the next piece to write: several small parts joined, or one large part without copying."""
         parts: list[bytes | memoryview] = []
-        waiting, size_bytes = self._waiting, 0
+        waiting, size_bytes, max_bytes = self._waiting, 0, self.piece_bytes()
         while waiting and not isinstance(part := waiting[0], ContentRange):
             size_bytes += len(part)
-            if size_bytes > PIECE_BYTES:
+            if size_bytes > max_bytes:
                 if parts:
                     break
                 if self.tls is not None:
-                    waiting[0] = memoryview(part)[PIECE_BYTES:]
-                    return part[:PIECE_BYTES]
+                    view = memoryview(part)
+                    waiting[0] = view[max_bytes:]
+                    return view[:max_bytes]
             parts.append(part)
             waiting.popleft()
         return parts[0] if len(parts) == 1 else b"".join(parts)
@@ -149,13 +173,13 @@ class ResponseWriter:
     def _send_file(self, file: ContentRange) -> int:
         sent = file.send(self._socket) if self.tls is None else 0
         if not sent:
-            sent = self._write(file.read(_PROBE_BYTES if self.tls is None else PIECE_BYTES))
+            sent = self._write(file.read(_PROBE_BYTES if self.tls is None else self.piece_bytes()))
         if not len(file):
             self._waiting.popleft()
         return sent
 
     def _write(self, piece: bytes | memoryview) -> int:
-        self._transport.write(piece if self.tls is None else self.tls.encrypt(piece))
+        self._transport.writelines([piece] if self.tls is None else self.tls.encrypt(piece))
         return len(piece)
 
     async def wait_writable(self) -> None:
@@ -185,6 +209,7 @@ class ResponseWriter:
         return not self._rate.update(now - checked_at, max(0, received_bytes - earlier_bytes))
 
     def discard(self) -> None:
+        self._spare_buffer.release()
         self._waiting.clear()
         self.waiting_bytes = 0
         for event in (self._writable, self._drained):

@@ -155,3 +155,23 @@ def test_plain_http_to_the_https_port_gets_a_readable_error(files: Path) -> None
             return await reader.read()
 
     assert uvloop.run(play()).endswith(b"use a URL that starts with https://\n")
+
+
+@pytest.mark.parametrize("then", ["slows down", "leaves"])
+def test_only_a_fast_client_holds_a_spare_buffer(files: Path, then: str) -> None:
+    async def play() -> None:
+        async with asked(files, "https", "/file") as (_, connection, reader, writer):
+            service = connection.service
+            await settle()
+            assert not service.spare_buffers.used
+            assert await reader.readexactly(len(PAGE)) == PAGE
+            service.tick(service.now + 1)
+            assert service.spare_buffers.used == 1
+            if then == "leaves":
+                writer.transport.abort()
+                await settle()
+            else:
+                service.tick(service.now + 1)
+            assert not service.spare_buffers.used
+
+    uvloop.run(play())

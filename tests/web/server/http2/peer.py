@@ -82,7 +82,8 @@ class Peer(asyncio.Transport):
         self._encoder, self._decoder = Encoder(), Decoder()
         self.connection = Connection(self.service, -1, "::1", 9)
         self.connection.tls = SimpleNamespace(
-            is_begun=True, has_ended=False, is_http2=True, decrypt=bytes, encrypt=bytes, pending=bytes,
+            is_begun=True, has_ended=False, is_http2=True, decrypt=bytes, pending=bytes,
+            encrypt=lambda data: [data],
             close_notify=bytes,
         )  # fmt: skip
         self.connection.connection_made(self)
