@@ -5,7 +5,6 @@ write. An ordinary plan is one atomic write. A larger one takes several, in the 
 that is killed leaves nothing exposed, and the next run plans the rest.
 """
 
-import logging
 import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -39,8 +38,6 @@ from dws.tenancy.records import DOMAINS, AccessKey, Bucket, Domain, SitePassword
 from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE
 from dws.tenancy.records.domains import split_domain
 from dws.tenancy.records.marks import mark_in
-
-_log = logging.getLogger("dws.client")
 
 #: A batch has at most 1 MiB of metadata, and a record or an audit entry takes up to 4 KiB.
 _BATCH_PAGES: Final = 200
@@ -193,7 +190,7 @@ async def apply_file(client: ClientCalls, file: File, options: Options) -> Appli
     if applied := await _sent_if_no_admin(client, file, options):
         return applied
     runner, deadline = client.internal.runner, time.monotonic() + _PATIENCE_S
-    warn = cache(runner.on_warning or _log.warning)
+    warn = cache(runner.on_warning)
     while True:
         world, pages = await _read_world(client, options.env)
         declared = _declared_versions(world.config)

@@ -4,7 +4,6 @@ That writer keeps the fields that a newer version has stored; see `dws.tenancy.r
 """
 
 import getpass
-import logging
 import os
 import secrets
 import socket
@@ -28,8 +27,6 @@ from dws.tenancy.records.domains import DOMAIN_KIND, DROPS_RULES, GuardMark, Rul
 from dws.tenancy.records.marks import Mark, mark_in, with_mark
 from dws.tenancy.records.registry import check_readable, removal_time
 from dws.tenancy.rewriting import rewritten
-
-_log = logging.getLogger("dws.client")
 
 
 def local_user() -> str:
@@ -110,7 +107,7 @@ async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], *ent
     for write in writes:
         page = stored.get(write.page)
         if write.mark is None and page and (file := _mark_of(page).file) and setting_of(page) != write.record:
-            (client.internal.runner.on_warning or _log.warning)(
+            client.internal.runner.on_warning(
                 f"the file {file!r} declares {write.page.removeprefix(CONFIG_PREFIX)}, and will win at the"
                 " next `dws apply`; make this change in that file too"
             )

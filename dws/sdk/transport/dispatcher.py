@@ -4,6 +4,7 @@ Subclasses add sockets and waiting, for threads or for asyncio. Operations and t
 cluster change only under `lock`. Public methods acquire it, and private methods expect it to be held.
 """
 
+import logging
 import os
 import random
 import threading
@@ -92,7 +93,7 @@ class Dispatcher(ABC):
         self.closed = False
         self.on_balancer_request: Callable[[object], None] | None = None
         self.on_protection: Callable[[], None] | None = None
-        self.on_warning: Callable[[str], None] | None = None
+        self.on_warning: Callable[[str], None] = logging.getLogger("dws.client").warning
         # Reentrant, because the garbage collector may close a page in a thread that holds the lock.
         self.lock = threading.RLock()
         self.served: Counter[str] = Counter()
