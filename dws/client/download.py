@@ -265,7 +265,8 @@ class ReadPages(LocatePages):
         for server, source in self._sources.items():
             share = source.share
             # Pieces show the progress of a slow link, which the client's own host does not need.
-            whole_bytes = max(share.line.piece_bytes, INLINE_MAX_BYTES if self._is_on_own_host(server) else 0)
+            is_near = self.directory.is_on_own_host(server)
+            whole_bytes = max(share.line.piece_bytes, INLINE_MAX_BYTES if is_near else 0)
             while source.pages and share.room() > 0:
                 page = source.pages[0]
                 if page.size > whole_bytes or page.name in self._readings:
@@ -275,9 +276,6 @@ class ReadPages(LocatePages):
         if not (self._fetching or self._readings or any(each.pages for each in self._sources.values())):
             self.finish((self._got, self._large))
         return sends
-
-    def _is_on_own_host(self, server: int) -> bool:
-        return self.directory.own_host is not None and self.directory.own_host.has_server(server)
 
     def _request_whole_pages(self, server: int, source: _ServerQueue, now: float) -> Send:
         """Return one read request for as many of a web server's queued pages as fit in a reply."""
@@ -296,7 +294,7 @@ class ReadPages(LocatePages):
         self._fetching[self._serial] = server, group
         share.ask(size_bytes)
         named = [(page.name, page.version) for page in group]
-        request = Fetch(named, not self.directory.is_visitor, self._is_on_own_host(server))
+        request = Fetch(named, not self.directory.is_visitor)
         tag = "fetched", self._round, server, share, now, self._serial, size_bytes
         return Send(server, request, tag, share.line.patience_s)
 
@@ -346,9 +344,6 @@ class ReadPages(LocatePages):
                 bad.append(page)
             if size > 0:
                 begin += size
-        if own_host := self.directory.own_host:
-            for page, extent in zip(group, message.extents, strict=False):
-                own_host.learn(server, page.digest, extent)
         if delivered:
             self.sources[server] = self.sources.get(server, 0) + delivered
             self._count_received(begin, now)

@@ -5,9 +5,9 @@ is `finished`, with `result` or `error` set. Each of these methods returns the r
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -60,14 +60,6 @@ class _Penalty(Struct):
     length_s: float
 
 
-class OwnHost(Protocol):
-    def has_server(self, server: int) -> bool:
-        """Return True if the web server with this number is on the client's own host."""
-
-    def learn(self, server: int, digest: bytes, extent: bytes) -> None:
-        """Take note of where such a server has found a small page."""
-
-
 class Directory:
     """One client's view of the cluster: the leader's election term, the web servers, and recent failures.
 
@@ -80,8 +72,8 @@ class Directory:
         self.place = place
         self.is_visitor = True
         """False if the web servers should not count this client's downloads as visits."""
-        self.own_host: OwnHost | None = None
-        """Set by a client that can read the files of the web servers on its own host."""
+        self.is_on_own_host: Callable[[int], bool] = lambda server: False
+        """Tells whether the web server with this number is known to be on the client's host."""
         self.locations = Locations(max_stale_s) if max_stale_s else None
         """The location cache, or None if every read queries the balancer."""
         self.epoch = 0

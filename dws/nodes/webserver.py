@@ -688,11 +688,7 @@ class WebServerNode:
     def _reply_with(self, request: Fetch | Read, contents: Contents) -> tuple[object, bytes]:
         if isinstance(request, Read):
             return self.server.was_read(request, contents[0])
-        reply, payload = self.server.fetched(request, contents)
-        if request.wants_extents:
-            pages = zip(request.pages, reply.sizes, strict=True)
-            reply.extents = [self._store.extent(*page) if size > 0 else b"" for page, size in pages]
-        return reply, payload
+        return self.server.fetched(request, contents)
 
     def _drain_reads(self, limit: int) -> None:
         book, reads = self.server.book, self._disk.reads

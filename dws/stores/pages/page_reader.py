@@ -44,7 +44,7 @@ from dws.stores.pages.page_tables import (
     read_rows,
     record_key,
 )
-from dws.stores.pages.segments import EXTENT_BYTES, SegmentReader, unpack_extent
+from dws.stores.pages.segments import SegmentReader, unpack_extent
 
 _log = logging.getLogger("dws.store")
 
@@ -247,10 +247,6 @@ class PageReader:
             if rows is not None:
                 return self._files.read_cached(key, offset, max(0, min(length, rows.record.size - offset)))
         return None
-
-    def extent(self, name: str, version: int) -> bytes:
-        """Return the packed (segment, offset, size) of a small page, or b"" if it is in no segment."""
-        return (self._extent(record_key(name, version)) or b"")[:EXTENT_BYTES]
 
     def record(self, name: str, version: int) -> Record | None:
         return self._record(record_key(name, version))

@@ -152,7 +152,12 @@ def _check_format(environment: lmdb.Environment, txn: "lmdb.Transaction[bytes]",
 @lru_cache(_KEYS_MAX)
 def record_key(name: str, version: int) -> bytes:
     """Return a page's key in the index. Cached, because hashing a name costs as much as reading the page."""
-    return bucket_of(version).to_bytes() + version.to_bytes(8, "big") + page_key(name)
+    return bucket_of(version).to_bytes() + place_key(name, version)
+
+
+def place_key(name: str, version: int) -> bytes:
+    """Return the index key of a page's content."""
+    return version.to_bytes(8, "big") + page_key(name)
 
 
 def inline_key(key: bytes) -> bytes:
@@ -187,7 +192,7 @@ def decoded(decode: Callable[[bytes], _Value], row: bytes) -> _Value:
 
 def check_key(key: bytes, record: Record) -> Record:
     """Return a record if its name and its version match its key. Raises IndexDamaged."""
-    if inline_key(key) != record.version.to_bytes(8) + page_key(record.name):
+    if inline_key(key) != place_key(record.name, record.version):
         raise IndexDamaged(f"the record of {record.name!r} is stored under the wrong key")
     return record
 

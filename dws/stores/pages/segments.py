@@ -242,6 +242,9 @@ class SegmentReader:
         with self.path(segment).open("rb", buffering=0) as file:
             return os.pread(file.fileno(), size, offset)
 
+    def is_open(self, segment: int) -> bool:
+        return segment in self._open
+
     def keep_open(self, segment: int) -> None:
         """Open a segment for `read_cached`. Raises OSError."""
         self._opened(segment)

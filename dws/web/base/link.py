@@ -60,10 +60,12 @@ class ClusterLink:
         self._local_files = LocalFiles(self.calls.data_directory)
         self.fetcher = PageFetcher(self.runner, self.cache)
         self.transfers = Transfers(self.memory, settings.data, settings.processes)
-        self.bodies = Bodies(self.cache, self.lookups, self.fetcher, self._local_files, self.transfers)
-        self._segments = self.bodies.segments = LocalSegments(self.cache, self.calls.data_directory)
-        self.calls.directory.own_host = self._segments
-        self.site_files = SiteFiles(self.cache, self.lease, self.lookups, self.fetcher.whole)
+        self._segments = LocalSegments(self.calls.data_directory)
+        self.calls.directory.is_on_own_host = lambda server: self.calls.data_directory(server) is not None
+        self.bodies = Bodies(
+            self.cache, self.lookups, self.fetcher, self._segments, self._local_files, self.transfers
+        )
+        self.site_files = SiteFiles(self.cache, self.lease, self.lookups, self.bodies.uncached)
         self.snapshots = Snapshots(self.cache, self.lease, self.lookups, self.site_files)
         self.note_key_use = Timestamps(self.client).note_key_use
         self.uptime = UptimeCheck(settings.keys)

@@ -8,11 +8,13 @@ from typing import Final
 from dws.errors import DwsError, Unreachable
 from dws.protocol.messages import Counted
 from dws.sdk.transport.asyncio_rpc import LoopCalls
+from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.web.monitoring.counters import VisitCounter
 
 _log = logging.getLogger("dws.http.reports")
 
 _TIMEOUT_S: Final = 2.0
+_REPORT_AFTER_S: Final = 1.0
 
 
 class VisitReporter:
@@ -47,3 +49,36 @@ class VisitReporter:
             self._is_reporting = True
         except Unreachable as error:
             _log.warning("cannot report visits: %s", error)
+
+
+class VisitReporters:
+    """Reports to each web server the requests for its pages that a gateway has answered without it."""
+
+    def __init__(self, calls: LeaderCalls) -> None:
+        self._calls = calls
+        self._reporters: dict[int, VisitReporter] = {}
+        self._is_scheduled = False
+
+    def tally_for(self, server: int) -> VisitCounter | None:
+        """Return the counters that are reported to a web server, or None if its address is unknown."""
+        if (reporter := self._reporters.get(server)) is None:
+            if (known := self._calls.directory.servers.get(server)) is None:
+                return None
+            reporter = self._reporters[server] = VisitReporter(self._calls, known.endpoint)
+        self._schedule()
+        return reporter.tally
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._calls.loop.call_later(_REPORT_AFTER_S, self._report)
+
+    def _report(self) -> None:
+        self._is_scheduled, servers = False, self._calls.directory.servers
+        for number, reporter in self._reporters.items():
+            if number in servers:
+                # The server may have restarted at another address.
+                reporter.endpoint = servers[number].endpoint
+            if not reporter.tally.is_empty:
+                reporter.report()
+                self._schedule()

@@ -50,10 +50,10 @@ from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.previews import PreviewCertificates
 from dws.web.certificates.settings import HTTPS_PORT
 from dws.web.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
-from dws.web.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
+from dws.web.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.web.monitoring.routes import PATHS as MONITORING_PATHS
 from dws.web.monitoring.routes import MonitoringRoutes
-from dws.web.monitoring.usage_reports import VisitReporter
+from dws.web.monitoring.usage_reports import VisitReporters
 from dws.web.server.certificates import url_of
 from dws.web.server.eager import run_eagerly
 from dws.web.server.exchange import Exchange
@@ -145,7 +145,7 @@ class Gateway(Application):
         self._previews = PreviewCertificates(link.client, link.watch)
         self._public_hosts = frozenset(settings.certificate_hosts)
         self._directory = link.calls.directory
-        self._reporters: dict[int, VisitReporter] = {}
+        self._reporters = VisitReporters(link.calls)
         self._tunnels: TunnelHandler | None = None
         self.reports: Reports | None = None
         self._has_reported = False
@@ -211,7 +211,7 @@ class Gateway(Application):
 
     def count_proxied(self, site: str, size_bytes: int) -> None:
         # Any web server will do, because the counts of all of them are added up.
-        if tally := self._tally_for(next(iter(self._directory.servers), -1)):
+        if tally := self._reporters.tally_for(next(iter(self._directory.servers), -1)):
             tally.visit_site(site, 1, size_bytes)
 
     def tick(self, now: float) -> None:
@@ -219,13 +219,6 @@ class Gateway(Application):
             run_eagerly(self._follow_config())
         if self.fallback is not None:
             self.fallback.pipeline.visits.flush()
-        servers = self._directory.servers
-        for number, reporter in self._reporters.items():
-            if number in servers:
-                # The server may have restarted at another address.
-                reporter.endpoint = servers[number].endpoint
-            if not reporter.tally.is_empty:
-                reporter.report()
 
     def on_certificate(self, expiry: datetime) -> None:
         self._monitoring.certificate_end_s = expiry.timestamp()
@@ -353,28 +346,18 @@ class Gateway(Application):
         holders = target.page.holders
         if (now := monotonic()) >= self._choices.due and not target.is_private:
             self._choices.note(target.name, target.page.version, holders, FROM_CACHE, now)
-        if tally := self._tally_for(holders[0]):
+        if tally := self._reporters.tally_for(holders[0]):
             # It does not count for hot-page detection, because extra replicas would not reduce server load.
             tally.visit(target.counted_name, target.visits, target.sent_bytes)
             tally.visit_site(target.site, target.visits, target.sent_bytes)
 
     def fetched(self, target: PageTarget, began: float, size_bytes: int) -> None:
         self.observe(monotonic() - began)
-        if target.site and (tally := self._tally_for(target.page.holders[0])):
+        if target.site and (tally := self._reporters.tally_for(target.page.holders[0])):
             tally.visit_site(target.site, 1, size_bytes)
             if target.counted_name != target.page.name:
                 # The web server knows a file of a release only by its storage name.
                 tally.visit_name(target.counted_name, 1, size_bytes)
-
-    def _tally_for(self, server: int) -> VisitCounter | None:
-        """Return the counters that are reported to a web server, or None if its address is unknown."""
-        reporter = self._reporters.get(server)
-        if reporter is None:
-            known = self._directory.servers.get(server)
-            if known is None:
-                return None
-            reporter = self._reporters[server] = VisitReporter(self.link.calls, known.endpoint)
-        return reporter.tally
 
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
         self.observe((now := monotonic()) - began)

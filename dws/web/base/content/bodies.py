@@ -5,7 +5,6 @@ Bodies are cached by digest, so an entry is never stale, and pages with the same
 
 from contextlib import AbstractContextManager
 from copy import copy
-from time import monotonic
 from typing import Final, Self
 
 from dws.client.download import Page
@@ -44,15 +43,15 @@ class Bodies:
     """
 
     def __init__(
-        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, files: LocalFiles,
-        transfers: Transfers,
+        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, segments: LocalSegments,
+        files: LocalFiles, transfers: Transfers,
     ) -> None:  # fmt: skip
         self._files = files
         self._chunks = HeldChunks(transfers, fetcher)
         self._lookups = lookups
         self._fetcher = fetcher
         self.local: LocalStore | None = None
-        self.segments: LocalSegments | None = None
+        self._segments = segments
         self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache, is_content=True)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
         self._image_types: Section[bytes, str] = Section(cache)
@@ -77,19 +76,16 @@ class Bodies:
 
     async def load(self, page: LocatedPage, compression: str) -> tuple[bytes, bool]:
         """Return a whole page, and True if this call fetched it from a web server, which counts the visit."""
-        local, is_fetched = self.local, False
+        local, is_fetched, key = self.local, False, (page.digest, compression)
         if local is not None and not (compression or page.was_read) and page.size <= PAGE_MAX:
             # The operating system caches the local disk, so a page gets a copy here only on its second read.
             page.was_read = True
             if (body := await local.body(page.record)) is not None:
                 return body, False
             local = None
-        if not (compression or self.segments is None or (page.digest, "") in self._bodies):
-            if found := self.segments.read(page, monotonic()):
-                # Caching a page that is rarely wanted would only evict others.
-                if found.is_popular:
-                    self._bodies.put((page.digest, ""), found.body, len(found.body))
-                return found.body, False
+        if not (compression or key in self._bodies) and (body := self._segments.read(page)) is not None:
+            self._bodies.put(key, body, len(body))
+            return body, False
 
         async def produce() -> tuple[bytes, int]:
             nonlocal is_fetched
@@ -103,7 +99,11 @@ class Bodies:
                 stored = await self._fetcher.whole(await self._lookups.replicas(page, _REPLICAS_AGE_S))
             return stored, len(stored)
 
-        return await self._bodies.load((page.digest, compression), produce), is_fetched
+        return await self._bodies.load(key, produce), is_fetched
+
+    async def uncached(self, page: LocatedPage) -> bytes:
+        """Return a whole page, for a caller that caches what it makes of it."""
+        return self._segments.read(page) or await self._fetcher.whole(page)
 
     def is_cheap(self, page: LocatedPage, compression: str) -> bool:
         """Return True if sending a page from memory adds so little to the process that it needs no pin."""

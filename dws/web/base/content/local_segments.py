@@ -1,98 +1,105 @@
-"""A gateway's shortcut to small pages: reading them from the segment files of a web server of the same host.
+"""Reads small pages from the index and the segment files of the web servers on this host.
 
-With each small page, the server reports its extent, which is its position in those files. The gateway can
-remember far more extents than bodies. An extent is only a hint: the bytes must match the page's digest, and
-must be in the page cache. Otherwise the caller asks a web server, which also reports the current extent.
-
-The gateway never opens the server's index, because a damaged index can crash its reader.
+The index is only a hint: the bytes must match the page's digest. No read waits for the disk. After any
+problem, the caller asks a web server instead, which can fail over, and gets a corrupt page repaired.
 """
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
 from pathlib import Path
-from typing import Final, NamedTuple
+from threading import Thread
+from typing import Final
 
 from blake3 import blake3
-from msgspec import Struct
 
 from dws.client.download import Page
-from dws.primitives.cache import Cache, Section
-from dws.runtime.files.store_directory import SEGMENTS_NAME
+from dws.protocol.limits import INLINE_MAX_BYTES
+from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME
+from dws.stores.lmdb_snapshot import Unreadable, WatchedLmdb
+from dws.stores.pages.page_tables import place_key
 from dws.stores.pages.segments import EXTENT_BYTES, SegmentReader, unpack_extent
 
+_log = logging.getLogger("dws.gateway")
+
 _CLOSE_EVERY_S: Final = 1.0
-#: A page is popular if it is read again within this time.
-_POPULAR_S: Final = 1.0
-#: The memory of a digest and its `_Extent`.
-_ENTRY_BYTES: Final = 200
 
 
-class LocalBody(NamedTuple):
-    body: bytes
-    is_popular: bool
+class _Store:
+    """The open files of one web server."""
 
+    def __init__(self, data: Path) -> None:
+        self.data = data
+        self.segments = SegmentReader(data / SEGMENTS_NAME)
+        self._index = WatchedLmdb(lambda: data / STORE_NAME)
+        self._opening: Thread | None = None
 
-class _Extent(Struct, gc=False):
-    server: int
-    segment: int
-    offset: int
-    read_at: float = -inf
+    def read(self, page: Page) -> bytes | None:
+        """Return the bytes to which the index points, if they are in memory. Raises OSError or Unreadable."""
+        place = self._index.snapshot(b"places").get(place_key(page.name, page.version))
+        if place is None or len(place) < EXTENT_BYTES:
+            return None
+        segment, offset, _ = unpack_extent(place)
+        if not (self.segments.is_open(segment) or (self._opening and self._opening.is_alive())):
+            # Opening a file can wait for the disk.
+            self._opening = Thread(target=self._open, args=(segment,), name="dws-segment", daemon=True)
+            self._opening.start()
+        return self.segments.read_cached(segment, offset, page.size)
+
+    def close(self) -> None:
+        self._index.close()
+        self.segments.close()
+
+    def _open(self, segment: int) -> None:
+        try:
+            self.segments.keep_open(segment)
+        except OSError as error:  # compaction has deleted the segment, or no descriptor is free
+            _log.debug("cannot open a segment of this host: %s", error)
 
 
 class LocalSegments:
-    """The known extents, by digest. Use it only on the event loop's thread.
+    """A reader of this host's small pages. Use it only on the event loop's thread.
 
     `data_directory` takes the number of a web server, and returns None unless that server is on this host.
     """
 
-    def __init__(self, cache: Cache, data_directory: Callable[[int], Path | None]) -> None:
+    def __init__(self, data_directory: Callable[[int], Path | None]) -> None:
         self._data_directory = data_directory
-        self._extents: Section[bytes, _Extent] = Section(cache)
-        self._readers: dict[int, SegmentReader] = {}
+        self._stores: dict[int, _Store] = {}
         self._close_at = 0.0
 
-    def has_server(self, server: int) -> bool:
-        return self._data_directory(server) is not None
+    def read(self, page: Page) -> bytes | None:
+        """Return a page's verified content, or None if a web server must be asked for it.
 
-    def learn(self, server: int, digest: bytes, extent: bytes) -> None:
-        """Remember where a web server has just read the content with this digest."""
-        if len(extent) != EXTENT_BYTES or (data := self._data_directory(server)) is None:
-            return
-        if server not in self._readers:
-            self._readers[server] = SegmentReader(data / SEGMENTS_NAME)
-        segment, offset, _ = unpack_extent(extent)
-        with suppress(OSError):  # compaction has deleted the segment, or no descriptor is free
-            # The server has the file open now, so opening it needs no disk.
-            self._readers[server].keep_open(segment)
-            self._extents.put(digest, _Extent(server, segment, offset), _ENTRY_BYTES)
-
-    def read(self, page: Page, now: float) -> LocalBody | None:
-        """Return a page's verified content, or None if a web server must be asked for it."""
-        extent = self._extents.get(page.digest)
-        if extent is None or (reader := self._readers.get(extent.server)) is None:
-            return None
-        try:
-            body = reader.read_cached(extent.segment, extent.offset, page.size)
-        except OSError:
-            return None  # the web server reports the problem when it is asked for the page
-        if body is None or blake3(body).digest() != page.digest:
-            return None
-        is_popular, extent.read_at = now - extent.read_at < _POPULAR_S, now
-        return LocalBody(body, is_popular)
+        The server whose copy was read becomes the page's first holder, to which its visits are reported.
+        """
+        for server in page.holders if page.size <= INLINE_MAX_BYTES else ():
+            if (store := self._stores.get(server)) is None:
+                if (data := self._data_directory(server)) is None:
+                    continue
+                store = self._stores[server] = _Store(data)
+            try:
+                body = store.read(page)
+            except (OSError, Unreadable):
+                continue
+            if body is not None and blake3(body).digest() == page.digest:
+                if server != page.holders[0]:
+                    page.holders = [server, *(it for it in page.holders if it != server)]
+                return body
+        return None
 
     def tick(self, now: float) -> None:
         """Close the files that were deleted, or whose server has stopped, so that they release their disk."""
         if now < self._close_at:
             return
         self._close_at = now + _CLOSE_EVERY_S
-        for server, reader in list(self._readers.items()):
-            if self._data_directory(server) == reader.directory.parent:
+        for server, store in list(self._stores.items()):
+            if self._data_directory(server) == store.data:
                 with suppress(OSError):  # the disk has failed, which its server reports
-                    reader.close_deleted()
+                    store.segments.close_deleted()
             else:
-                self._readers.pop(server).close()
+                self._stores.pop(server).close()
 
     def close(self) -> None:
-        while self._readers:
-            self._readers.popitem()[1].close()
+        while self._stores:
+            self._stores.popitem()[1].close()

@@ -17,6 +17,7 @@ from dws.protocol.s3.part_layout import PartLayout
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.web.base.content.bodies import PAGE_MAX
 from dws.web.base.content.conditional import SANDBOX, ConditionResult, content_range, http_date
+from dws.web.monitoring.usage_reports import VisitReporters
 from dws.web.s3.auth.anonymous import AnonymousReads
 from dws.web.s3.context.locks import withheld_lock_headers
 from dws.web.s3.context.object_cache import ObjectCache, fields_of
@@ -52,6 +53,7 @@ class ObjectReader:
         self._storage = storage
         self._objects = ObjectCache(storage.link)
         self._bodies = storage.link.bodies
+        self._reporters = VisitReporters(storage.link.calls)
         self._anonymous = AnonymousReads(storage.link)
 
     async def get_object(self, request: S3Request) -> None:
@@ -133,7 +135,11 @@ class ObjectReader:
     async def _send_from_memory(
         self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers
     ) -> None:
-        body = self._bodies.cached(page, "") or (await self._bodies.load(page, ""))[0]
+        body, is_fetched = self._bodies.cached(page, ""), False
+        if body is None:
+            body, is_fetched = await self._bodies.load(page, "")
+        if not is_fetched and page.holders and (tally := self._reporters.tally_for(page.holders[0])):
+            tally.visit(page.name, 1, result.end - result.start)
         request.exchange.response_bytes(result.status, headers, memoryview(body)[result.start : result.end])
 
 

@@ -19,13 +19,15 @@ from typing import Any, NamedTuple
 import pytest
 
 import dws
+from dws.access.rate_limits import parse_rate
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
 from dws.protocol import messages
 from dws.protocol.limits import CACHE_BYTES
-from dws.protocol.messages import Fetch, Locate, Read, Stat
+from dws.protocol.messages import Fetch, Locate, Read, Stat, Visits
 from dws.runtime.processes import AccessLogSettings
 from dws.sdk.transport import asyncio_rpc
+from dws.web.base.auth import password_checks
 from dws.web.base.content import bodies
 from dws.web.base.link import ClusterLink
 from dws.web.base.metrics.request_counts import RequestCounts
@@ -410,8 +412,12 @@ def random_fields(rng: random.Random, token: str, seen: dict[str, list[str]]) ->
 
 
 @pytest.mark.parametrize("seed", [3, *(pytest.param(it, marks=pytest.mark.release) for it in range(3))])
-def test_gateways_with_and_without_a_cache_answer_identically(play: Any, tmp_path: Path, seed: int) -> None:
+def test_gateways_with_and_without_a_cache_answer_identically(
+    play: Any, tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Between the requests, the site is changed by uploads, removals and, with odd seeds, deploys."""
+    # Without a cache, a repeated guess counts each time, and a fast host would reach the limit.
+    monkeypatch.setattr(password_checks, "GUESSES", parse_rate("1000/min"))
     rng, site = random.Random(seed), f"/site{seed}"
     seen: dict[str, list[str]] = {"etag": [], "last-modified": [], "set-cookie": []}
     statuses: Counter[int] = Counter()
@@ -470,5 +476,32 @@ def test_front_ends_share_one_link_and_its_cache(play: Any, sent: list[object]) 
         sent.clear()
         assert (await bench.requester(HttpService(s3, link.loop))("/linked/page")).body == TEXT
         assert not [message for message in sent if isinstance(message, Fetch | Read)]
+
+    play(story)
+
+
+@pytest.mark.parametrize("is_s3", [False, True], ids=["site", "s3"])
+def test_first_read_asks_no_web_server_but_is_counted(play: Any, sent: list[object], is_s3: bool) -> None:
+    bucket = f"first-{is_s3:d}"
+    pages = {f"/{bucket}/{number}": b"%d %b" % (number, TEXT) for number in range(500)}
+
+    async def story(bench: Bench) -> None:
+        await bench.client.create_bucket(bucket, public=True)
+        await bench.client.put(pages)
+        get, link = bench.gateway(), bench.gateways[0][0].link
+        if is_s3:
+            settings = S3GatewaySettings(name="g", balancer=bench.endpoint, bind="127.0.0.1", advertise="")
+            get = bench.requester(HttpService(S3FrontEnd(link, settings, RequestCounts()), link.loop))
+        # The gateway has to find the servers' directories and open their files first.
+        for name, content in pages.items():
+            reads(sent)
+            assert (await get(name)).body == content
+            if not reads(sent)[Fetch]:
+                break
+            await asyncio.sleep(0.02)
+        else:
+            pytest.fail("every first read was sent to a web server")
+        while not any(type(it) is Visits and (name, 1, len(content)) in it.pages for it in sent):
+            await asyncio.sleep(0.02)
 
     play(story)
