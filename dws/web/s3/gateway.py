@@ -17,7 +17,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule
 from dws.web.base.auth import csrf
 from dws.web.base.content.builtin_pages import RETRY_AFTER
-from dws.web.base.content.reasons import explain, internal_reason, known_bucket
+from dws.web.base.content.reasons import explain, internal_reason, known_bucket, note_fault
 from dws.web.base.transfers.resources import Transfers
 from dws.web.s3.addressing import Addressing
 from dws.web.s3.auth.authentication import Authenticator
@@ -90,10 +90,12 @@ class S3Gateway:
         except S3Error as raised:
             error = raised
         except DwsError as raised:
+            note_fault(exchange, raised)
             error = s3_error(raised)
         except ClientGone:
             raise
         except Exception as raised:
+            note_fault(exchange, raised)
             _log.exception("request %s: %s %s", request_id, exchange.method, ascii(exchange.path[:200]))
             text = "internal error; see the S3 gateway's log"
             error = S3Error("InternalError", text, reason=internal_reason(raised))

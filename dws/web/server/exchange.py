@@ -122,6 +122,8 @@ class Exchange(Struct, eq=False):
         reason: The sentence that tells the owner why the request was refused or failed. Likewise.
         is_for_app: True if the URL belongs to an app or a proxy, even if dws refuses the request. Likewise.
         is_origin_refused: True if the response must not allow every origin, as it otherwise would. Likewise.
+        app_prefix: The prefix of the app of `dws serve` that has taken the request over. Likewise.
+        is_fault: True if the request fails through a fault of dws, and not by a rule or a limit. Likewise.
         amend_headers: Changes the headers of the response, unless its head was prepared. Likewise.
         amend_head: Changes the serialized head of any response, given its status. Likewise.
     """
@@ -159,6 +161,8 @@ class Exchange(Struct, eq=False):
     is_origin_refused: bool = False
     amend_headers: Callable[[Headers], Headers] | None = None
     amend_head: Callable[[int, bytes], bytes] | None = None
+    app_prefix: str = ""
+    is_fault: bool = False
 
     @property
     def headers(self) -> HeaderFields:

@@ -34,7 +34,7 @@ from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.conditional import etag_matches_page, etags_of, parse_http_date
-from dws.web.base.content.reasons import internal_reason, s3_hint
+from dws.web.base.content.reasons import internal_reason, note_fault, s3_hint
 from dws.web.base.transfers.resources import Transfers
 from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.server.bodies import BodyLimits, BodyReader, too_large
@@ -105,8 +105,10 @@ class UploadHandler:
             status, text, headers = error.status, error.text, error.headers
             request.reason = s3_hint(request) + error.reason
         except DwsError as error:
+            note_fault(request, error)
             status, text, request.reason = report_of(error).http_status, str(error), str(error)
         except Exception as error:
+            note_fault(request, error)
             request.reason = internal_reason(error)
             _log.exception("internal error during an upload")
             status, text = 500, f"internal server error; see the log of {self._name}"

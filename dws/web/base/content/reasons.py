@@ -6,6 +6,8 @@ about other customers.
 
 from http import HTTPStatus
 
+from dws.errors import DwsError, ErrorReason, TryAgain
+from dws.protocol.error_table import report_of
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers
@@ -20,6 +22,15 @@ def explain(request: Exchange, status: int, reason: str) -> None:
         request.reason = f"the client disconnected before the response: {reason}"
     else:
         request.reason = reason
+
+
+def note_fault(request: Exchange, error: Exception) -> None:
+    """Make an error count against the cluster's health, unless a client could have caused it."""
+    if isinstance(error, DwsError):
+        is_limit = isinstance(error, TryAgain) or error.reason == ErrorReason.QUOTA
+        if is_limit or report_of(error).http_status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            return
+    request.is_fault = request.is_received or request.is_awaited()
 
 
 def refuse(request: Exchange, status: int, headers: Headers, text: str, reason: str = "") -> None:

@@ -46,7 +46,7 @@ from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
 from dws.web.base.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.web.base.content.encodings import accepted_encodings
-from dws.web.base.content.reasons import explain, internal_reason, known_bucket, refuse, s3_hint
+from dws.web.base.content.reasons import explain, internal_reason, known_bucket, note_fault, refuse, s3_hint
 from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_of
 from dws.web.base.link import ClusterLink
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
@@ -400,6 +400,7 @@ class Pipeline:
         if not key.host:
             request.bucket = known_bucket(self._watch.config, key.root + key.path)
         if (proxy := app.app.proxy) is None:
+            request.app_prefix = app.app.prefix
             await self._apps.serve(request, app, hides_token=hides)
         else:
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
@@ -407,6 +408,8 @@ class Pipeline:
                 hides = hides or is_meant_for(protection, request)
             await self._relays.serve(request, proxy.name, app, hides_credentials=hides)
         request.finish()
+        if request.status >= 500:
+            self._metrics.failed()
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
         """Check a preview's secret. If that fails and no app accepts the method either, return None."""
@@ -607,6 +610,7 @@ class Pipeline:
             send_error(request, error)
             return
         self._metrics.failed()
+        note_fault(request, error)
         if not isinstance(error, DwsError):
             _log.error("%s %s", request.method, ascii(request.path[:200]), exc_info=error)
             explain(request, 500, internal_reason(error))
