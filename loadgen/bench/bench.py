@@ -14,6 +14,9 @@ from msgspec.structs import replace
 
 from loadgen.bench import table
 from loadgen.bench.callers import CALLER_STAGES
+from loadgen.bench.everyday.command_jobs import COMMAND_JOB_STAGES
+from loadgen.bench.everyday.s3_jobs import S3_JOB_STAGES
+from loadgen.bench.everyday.web_jobs import WEB_JOB_STAGES
 from loadgen.bench.figures import Result, conclude
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.one_host.backups import BACKUP_STAGES
@@ -22,10 +25,8 @@ from loadgen.bench.one_host.busy_host import BUSY_HOST_STAGES
 from loadgen.bench.one_host.cold_disk import COLD_JOB_STAGES
 from loadgen.bench.one_host.cold_visitors import COLD_VISITOR_STAGES
 from loadgen.bench.one_host.crowds import CROWD_STAGES
-from loadgen.bench.one_host.http2 import HTTP2_STAGES
 from loadgen.bench.one_host.imports import IMPORT_STAGES
 from loadgen.bench.one_host.laptop import LAPTOP_STAGES
-from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
 from loadgen.bench.one_host.many_files import MANY_FILES_STAGES
 from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
 from loadgen.bench.one_host.proxies import PROXY_STAGES
@@ -37,7 +38,8 @@ from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 
 ALL_STAGES: Final = (
-    *CALLER_STAGES, *LONG_TAIL_STAGES, *PAGE_LOAD_STAGES, *HTTP2_STAGES, *LARGE_FILE_STAGES, *BACKUP_STAGES,
+    *CALLER_STAGES, *LONG_TAIL_STAGES, *PAGE_LOAD_STAGES, *S3_JOB_STAGES, *COMMAND_JOB_STAGES,
+    *WEB_JOB_STAGES, *BACKUP_STAGES,
     *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
     *MANY_FILES_STAGES, *PROXY_STAGES, *COLD_JOB_STAGES, *COLD_VISITOR_STAGES, *IDLE_HOST_STAGES,
 )  # fmt: skip
@@ -53,7 +55,7 @@ class Options(Struct, frozen=True, kw_only=True):
     show_unbelieved: bool = False
     data: Path | None = None
     site: Path | None = None
-    baseline: Path | None = None
+    seed: int = 1
     files: int | None = None
 
 
@@ -63,18 +65,18 @@ def bench(options: Options, command: Sequence[str], say: Say) -> Result:
         result = Result(
             make_machine(directory), options.seconds, 0, {}, [table.series_of(key) for key in options.keys],
             small=options.small, started=datetime.now(UTC).isoformat(timespec="seconds"),
-            command=list(command),
+            command=list(command), seed=options.seed,
         )  # fmt: skip
         sizes = SMALL if options.small else Sizes()
         sizes = replace(sizes, many_files=options.files or sizes.many_files)
-        run = Run(result, options.keys, directory, sizes, say, options.site, options.baseline)
+        run = Run(result, options.keys, directory, sizes, say, options.site)
         try:
             _measure(run, options)
         except KeyboardInterrupt:
             result.interrupted = True
             say("interrupted: stopping everything")
     result.machine.load_after = os.getloadavg()[0]
-    conclude(result, table.goals_of(list(options.keys)), show_unbelieved=options.show_unbelieved)
+    conclude(result, table.goals_of(list(options.keys)), table.MEANS, show_unbelieved=options.show_unbelieved)
     return result
 
 

@@ -1,57 +1,54 @@
-"""One bucket of an S3 server, asked at little cost, since the asker shares the machine with the server.
+"""Signed requests for one bucket of an S3 server."""
 
-What lives here: requests, which botocore signs. Bodies are not signed, as with rclone, so the server alone
-computes sums. What must not: servers, and what is measured.
-"""
-
-from contextlib import closing
-from http.client import HTTPConnection, HTTPException
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from hashlib import sha256
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.peers import Missing
+from dws.access.sigv4 import ALGORITHM, DATE_FORMAT, canonical_query, request_hash, signing_key
+from loadgen.bench.checked_requests import Request, head, send
 
 NAME: Final = "bench"
-_TIMEOUT_S: Final = 60.0
 
 
+@dataclass(frozen=True)
 class Bucket:
-    """A target is a key, a query, or both. DriverFailed for a request that fails; none is repeated."""
+    """A bucket and an access key. The target of a request is an object's key, a query, or both."""
 
-    def __init__(self, url: str, access_key: str, secret_key: str) -> None:
-        try:
-            from botocore.auth import S3SigV4Auth
-            from botocore.config import Config
-            from botocore.credentials import Credentials
-        except ImportError:
-            raise Missing("botocore (install the `bench` extra)") from None
-        self.url = url
-        self._host = urlsplit(url).netloc
-        self._signer = S3SigV4Auth(Credentials(access_key, secret_key), "s3", "us-east-1")
-        self._config = Config(s3={"payload_signing_enabled": False})
+    url: str
+    access_key: str
+    secret_key: str
+    name: str = NAME
 
-    def head_of(self, method: str, target: str, size_bytes: int = 0) -> list[str]:
-        """The lines of a request before its body, for another program to send."""
-        fields = self._signed(method, target) | {"Content-Length": str(size_bytes)}
-        return [f"{method} /{NAME}/{target} HTTP/1.1", *(f"{name}: {text}" for name, text in fields.items())]
+    def head_of(
+        self, method: str, target: str, size_bytes: int, headers: Mapping[str, str] | None = None
+    ) -> bytes:
+        """Return a request without its body. The body is unsigned, unless `headers` has its hash."""
+        key, _, parameters = target.partition("?")
+        path, query = f"/{self.name}/{key}", canonical_query(dict(parse_qsl(parameters, True)))
+        date = time.strftime(DATE_FORMAT, time.gmtime())
+        fields = {"host": urlsplit(self.url).netloc, "x-amz-date": date}
+        fields |= {"x-amz-content-sha256": "UNSIGNED-PAYLOAD", **(headers or {})}
+        names, scope = ";".join(sorted(fields)), f"{date[:8]}/us-east-1/s3/aws4_request"
+        hashed = request_hash(method, path, query, names, fields, fields["x-amz-content-sha256"])
+        fields["authorization"] = (
+            f"{ALGORITHM} Credential={self.access_key}/{scope}, SignedHeaders={names}, "
+            f"Signature={signing_key(self.secret_key, scope).sign(date, hashed)}"
+        )
+        if method in ("PUT", "POST"):
+            fields["content-length"] = str(size_bytes)
+        return head(method, f"{path}?{query}".removesuffix("?"), fields)
+
+    def request(
+        self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] | None = None, *,
+        expected: bytes | None = None, status: int = 200, signs_body: bool = True,
+    ) -> Request:  # fmt: skip
+        hashed = {"x-amz-content-sha256": sha256(body).hexdigest()} if signs_body else {}
+        message = self.head_of(method, target, len(body), {**hashed, **(headers or {})}) + body
+        return Request(message, expected, status)
 
     def ask(self, method: str, target: str, body: bytes = b"") -> bytes:
-        path = f"/{NAME}/{target}"
-        try:
-            with closing(HTTPConnection(self._host, timeout=_TIMEOUT_S)) as connection:
-                connection.request(method, path, body, self._signed(method, target))
-                with connection.getresponse() as answer:
-                    if answer.status >= 300:
-                        raise DriverFailed(f"{method} {path}: {answer.status} {answer.read(300)!r}")
-                    return answer.read()
-        except (OSError, HTTPException) as error:
-            raise DriverFailed(f"{method} {path}: {error!r}") from error
-
-    def _signed(self, method: str, target: str) -> dict[str, str]:
-        from botocore.awsrequest import AWSRequest
-
-        request = AWSRequest(method, f"{self.url}/{NAME}/{target}", {"Host": self._host})
-        request.context["client_config"] = self._config
-        self._signer.add_auth(request)
-        return dict(request.headers)
+        """Send one request, without retries, and return the body of its response."""
+        return send(self.url, [self.request(method, target, body)])[0].body

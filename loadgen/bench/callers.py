@@ -10,14 +10,11 @@ import msgspec
 import dws
 from dws.primitives.grouping import grouped
 from dws.protocol.config import Config
-from dws.supervisor.node_group import WEBSERVER
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen.bench import table
 from loadgen.bench.driver import TASKS, Done, Job, page_names
-from loadgen.bench.driving import Measured
 from loadgen.bench.peers import SeaweedFS, output_of
-from loadgen.bench.quiet import cpu_of, cpu_of_ended
 from loadgen.bench.run import Run
 from loadgen.bench.stages import Stages
 from loadgen.clients import environment
@@ -40,11 +37,9 @@ def measure_callers(run: Run, directory: Path) -> None:
             for names in grouped(page_names(run.sizes.pages), _BATCH_PAGES):
                 interrupts.check()
                 client.put({name: os.urandom(run.sizes.page_bytes) for name in names})
-        nodes = [("web servers" if it.role == WEBSERVER else it.role, it.pid) for it in cluster.nodes]
         for key in filter(run.wants, table.CALLERS):
             job = Job(
                 balancer=cluster.endpoint,
-                nodes=nodes,
                 writes=key == "tasks-put",
                 pages=run.sizes.pages,
                 size_bytes=run.sizes.page_bytes,
@@ -55,8 +50,7 @@ def measure_callers(run: Run, directory: Path) -> None:
             with run.watched():
                 output = output_of([*_DRIVER, msgspec.json.encode(job).decode()], environment())
             done = msgspec.json.decode(output, type=Done)
-            cpu = _per_million(done.cpu_s, done.total)
-            run.note(key, done.counted / run.seconds, Measured(cpu=cpu, bad=done.bad, problem=done.problem))
+            run.note(key, done.counted / run.seconds, done.bad, done.problem)
 
 
 def measure_weed(run: Run, directory: Path) -> None:
@@ -75,18 +69,9 @@ def _weed_benchmark(run: Run, weed: SeaweedFS, operation: str, guessed_rate: flo
     """Send as many requests as fit into `--seconds`, at the previous round's rate or at `guessed_rate`."""
     key = f"weed-{operation}"
     rate = next((it.rates[-1] for it in run.result.series if it.key == key and it.rates), guessed_rate)
-    before, client_s = cpu_of(weed.nodes), cpu_of_ended()
     with run.watched():
         found = weed.benchmark(operation, max(500, round(rate * run.seconds)), run.sizes.page_bytes, TASKS)
-    used = {name: cpu_s - before[name] for name, cpu_s in cpu_of(weed.nodes).items() if name in before}
-    used["weed benchmark"] = cpu_of_ended() - client_s
-    if run.wants(key):
-        cpu = _per_million(used, found.requests)
-        run.note(key, found.requests_per_s, Measured(cpu=cpu, bad=found.failed))
-
-
-def _per_million(cpu_s: dict[str, float], requests: int) -> dict[str, float]:
-    return {name: used_s * 1e6 / requests for name, used_s in cpu_s.items()} if requests else {}
+    run.note(key, found.requests_per_s, found.failed)
 
 
 CALLER_STAGES: Final[Stages] = ((tuple(table.CALLERS), measure_callers), (tuple(table.WEED), measure_weed))

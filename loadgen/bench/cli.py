@@ -13,10 +13,9 @@ import click
 import msgspec
 
 from dws.cli.local_path import LocalPath
-from loadgen.bench.table import ALL, GROUPS, MANY_FILES, chosen
+from loadgen.bench.table import ALL, EVERYDAY, GROUPS, MANY_FILES, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
-_BASELINE_GROUPS: Final = "`bulk` or `idle-hosts`"
 _DATA_HELP: Final = (
     "Create the temporary data directory under this directory.  [default: the system's temporary directory]"
 )
@@ -27,18 +26,17 @@ _DATA_HELP: Final = (
     epilog=f"""\b
 Examples:
   dws-loadgen bench --json bench.json --html bench.html
-  dws-loadgen bench --only one-host
+  dws-loadgen bench --only everyday --seed 7
   dws-loadgen bench --only three-hosts                       (needs root)
   dws-loadgen bench --only many-files --rounds 1             (needs root)
   dws-loadgen bench --only cold-disk --rounds 3              (needs root)
   dws-loadgen bench --only reads --rounds 3
   dws-loadgen bench --only host-tail --only nginx-tail
-  dws-loadgen bench --only http2 --site ./public
   dws-loadgen bench --small --rounds 1 --show-unbelieved     (a smoke test)
 
 \b
-Keys for --only:
-{chr(10).join(f"  {key:<20} {title}" for key, (title, _) in ALL.items())}
+Keys for --only, besides those of the everyday jobs:
+{chr(10).join(f"  {key:<20} {title}" for key, (title, _) in ALL.items() if key not in EVERYDAY)}
 
 \b
 Groups for --only:
@@ -87,14 +85,10 @@ Exit codes:
 @click.option(
     "--site",
     type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help="The static site for the groups `http2` and `backup`.  [default: the Python documentation, from the "
+    help="The static site for the group `backup`.  [default: the Python documentation, from the "
     "Debian package python3.11-doc]",
 )
-@click.option(
-    "--baseline",
-    type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help=f"The source tree of another dws release, for the group {_BASELINE_GROUPS}.",
-)
+@click.option("--seed", default=1, show_default=True, help="Chooses the data of the everyday jobs.")
 @click.option(
     "--files",
     type=click.IntRange(100),
@@ -115,14 +109,14 @@ Exit codes:
 )
 def bench(
     rounds: int, seconds: float, only: tuple[str, ...], small: bool, show_unbelieved: bool, data: Path | None,
-    site: Path | None, baseline: Path | None, files: int | None, json_path: Path | None,
+    site: Path | None, seed: int, files: int | None, json_path: Path | None,
     html_path: Path | None,
 ) -> int:  # fmt: skip
-    """Benchmark dws against Caddy, MinIO, nginx and SeaweedFS.
+    """Benchmark dws against Caddy, MinIO, Garage, nginx and SeaweedFS.
 
     Everything runs on this machine. Each round measures dws and the other servers in turn, and results are
-    medians over all rounds. Without --only, it measures `dws host run` with its defaults (the group
-    one-host), and the Python client (the groups reads and writes).
+    medians over all rounds. Without --only, it measures `dws host run` with its defaults (the groups
+    everyday and one-host), and the Python client (the groups reads and writes).
 
     The machine must be otherwise idle. If other processes use too much CPU, the results are marked as
     unreliable and no ratios are printed.
@@ -139,16 +133,11 @@ def bench(
         raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
     if files and not MANY_FILES.keys() & wanted:
         raise click.UsageError("--files needs `--only many-files`")
-    compared = any(key.startswith("baseline-") for key in wanted)
-    if baseline and not (compared and (baseline / "dws" / "__main__.py").exists()):
-        raise click.UsageError(
-            f"--baseline needs --only with {_BASELINE_GROUPS}, and a directory that contains dws/"
-        )
     for path in (json_path, html_path):
         writable(path)
     options = Options(
         keys=wanted, rounds=rounds, seconds=seconds, small=small, show_unbelieved=show_unbelieved, data=data,
-        site=site, baseline=baseline, files=files,
+        site=site, seed=seed, files=files,
     )  # fmt: skip
     try:
         command = list(click.get_current_context().obj or [])

@@ -4,16 +4,13 @@ from array import array
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
-from loadgen.bench.driving import DriverFailed, Measured
+from loadgen.bench.driving import DriverFailed
 from loadgen.bench.peers import Asked, Wrk
-from loadgen.bench.quiet import cpu_of, cpu_of_ended
 from loadgen.bench.run import Run
 from loadgen.bench.traffic import Traffic
 
-#: The name and process id of each process whose CPU time is reported.
-Processes = Sequence[tuple[str, int]]
 _T = TypeVar("_T")
 
 CONNECTIONS: Final = 32
@@ -65,16 +62,6 @@ end
 """
 
 
-class LoadSource(Protocol):
-    """A program that sends the requests of the row `key` to the server that consists of `processes`."""
-
-    program: str
-    key: str
-    processes: Processes
-
-    def send(self, connections: int) -> Asked: ...
-
-
 class Sender:
     """A sender of one traffic to one server. Each call continues where the previous one ended.
 
@@ -82,11 +69,8 @@ class Sender:
         key: The row that is measured. It also names the files that are written to `directory`.
     """
 
-    program = "wrk"
-
-    def __init__(self, key: str, url: str, traffic: Traffic, processes: Processes, directory: Path) -> None:
+    def __init__(self, key: str, url: str, traffic: Traffic, directory: Path) -> None:
         self.key = key
-        self.processes = processes
         self._url = url
         self._wrk = Wrk(directory)
         self._next_request = 0
@@ -96,9 +80,9 @@ class Sender:
             Path(f"{prefix}.texts").write_bytes("".join(f"{text}\0" for text in indexes).encode("latin-1"))
             Path(f"{prefix}.order").write_bytes(array("I", map(indexes.__getitem__, column)).tobytes())
 
-    def send(self, connections: int, count: int = 0) -> Asked:
-        """Send requests for one turn, or if `count` is given, until at most that many are sent."""
-        seconds = _BATCH_MAX_S if count else _TURN_S
+    def send(self, connections: int, count: int = 0, seconds: int = _TURN_S) -> Asked:
+        """Send requests for `seconds`, or if `count` is given, until at most that many are sent."""
+        seconds = _BATCH_MAX_S if count else seconds
         arguments = (str(self._next_request), str(count), *self._prefixes)
         result = self._wrk.run_script(self._url, _SCRIPT, seconds, connections, *arguments)
         if not result.requests:
@@ -118,28 +102,13 @@ def in_turn(run: Run, sides: Sequence[_T], turn: int = 0) -> Sequence[_T]:
     return sides[:: -1 if (run.round + turn) % 2 else 1]
 
 
-def compare(run: Run, senders: Sequence[LoadSource], connections: int = CONNECTIONS) -> None:
-    """Measure each sender's row, and record its rate and CPU time."""
+def compare(run: Run, senders: Sequence[Sender]) -> None:
+    """Measure each sender's row, and record its rate."""
     results: dict[str, list[Asked]] = defaultdict(list)
-    cpu_s: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
     with run.watched():
         for turn in range(turn_count(run)):
             for sender in in_turn(run, senders, turn):
-                before_s = _cpu_s(sender)
-                results[sender.key].append(sender.send(connections))
-                for name, after_s in _cpu_s(sender).items():
-                    cpu_s[sender.key][name] += after_s - before_s[name]
-    for sender in senders:
-        _record(run, sender.key, results[sender.key], cpu_s[sender.key])
-
-
-def _cpu_s(sender: LoadSource) -> dict[str, float]:
-    return {**cpu_of(sender.processes), sender.program: cpu_of_ended()}
-
-
-def _record(run: Run, key: str, turns: Sequence[Asked], cpu_s: dict[str, float]) -> None:
-    requests = sum(turn.requests for turn in turns)
-    rate = requests * 1e6 / sum(turn.duration_us for turn in turns)
-    cpu_us = {name: used_s * 1e6 / requests for name, used_s in cpu_s.items()}
-    failures = sum(turn.status + turn.failed for turn in turns)
-    run.note(key, rate, Measured(cpu=cpu_us, bad=failures))
+                results[sender.key].append(sender.send(CONNECTIONS))
+    for key, turns in results.items():
+        rate = sum(turn.requests for turn in turns) * 1e6 / sum(turn.duration_us for turn in turns)
+        run.note(key, rate, sum(turn.status + turn.failed for turn in turns))

@@ -15,7 +15,6 @@ import msgspec
 from msgspec import Struct
 
 import dws
-from loadgen.bench.quiet import cpu_of
 from loadgen.connecting import connect_async
 from patterns.zeromq.process import prepare_process
 
@@ -26,10 +25,9 @@ _UNIQUE_BYTES: Final = 16
 
 
 class Job(Struct):
-    """The load on a cluster that stores `page_names(pages)`. `nodes` has each process's name and id."""
+    """The load on a cluster that stores `page_names(pages)`."""
 
     balancer: str
-    nodes: list[tuple[str, int]]
     writes: bool
     pages: int
     size_bytes: int
@@ -39,13 +37,11 @@ class Job(Struct):
 
 
 class Done(Struct):
-    """The result of a job. `total` and `cpu_s` include the warm-up, and `counted` does not."""
+    """The result of a job. `counted` leaves out the calls of the warm-up."""
 
     counted: int = 0
-    total: int = 0
     bad: int = 0
     problem: str = ""
-    cpu_s: dict[str, float] = {}
 
 
 def page_names(count: int) -> list[str]:
@@ -69,20 +65,15 @@ async def _run(job: Job) -> Done:
                 done.bad += 1
                 done.problem = done.problem or f"{type(error).__name__}: {error}"
             else:
-                done.total += 1
                 done.counted += begins_s <= time.monotonic() < ends_s
 
     async with connect_async(job.balancer) as client:
         await client.get_many(names[:: max(1, len(names) // _FIRST_PAGES)])
         gc.collect()
         gc.freeze()
-        before, client_s = cpu_of(job.nodes), time.process_time()
         begins_s = time.monotonic() + job.warm_s
         ends_s = begins_s + job.seconds
         await asyncio.gather(*(call_repeatedly(client, begins_s, ends_s) for _ in range(TASKS)))
-        client_s = time.process_time() - client_s
-        used = {name: cpu_s - before[name] for name, cpu_s in cpu_of(job.nodes).items() if name in before}
-        done.cpu_s = used | {"client": client_s}
     return done
 
 

@@ -5,7 +5,7 @@ it looks (text, html).
 """
 
 from collections.abc import Sequence
-from statistics import median
+from statistics import geometric_mean, median
 from typing import Final
 
 from msgspec import Struct
@@ -26,7 +26,6 @@ class Series(Struct):
     """One subject's figures, one a round, in `unit`; `problem` says why there is none, or what went wrong.
 
     bad: answers that were errors, and connections that failed, of all rounds.
-    cpu: process → CPU seconds a million units of work, one a round.
     """
 
     key: str
@@ -35,7 +34,6 @@ class Series(Struct):
     rates: list[float] = []
     bad: int = 0
     problem: str = ""
-    cpu: dict[str, list[float]] = {}
 
 
 class Goal(Struct, frozen=True):
@@ -54,6 +52,15 @@ class Goal(Struct, frozen=True):
     at_most: bool = False
     aim: bool = False
     harmless: float = 0.0
+
+
+class Mean(Struct, frozen=True):
+    """Several goals, with upper limits for the geometric mean of their ratios and for the worst ratio."""
+
+    title: str
+    goals: Sequence[Goal]
+    wanted: float | None = None
+    worst_wanted: float | None = None
 
 
 class Outcome(Struct, frozen=True):
@@ -109,6 +116,7 @@ class Result(Struct):
     started: str = ""
     command: list[str] = []
     title: str = ""
+    seed: int = 1
 
 
 def typical(series: Series) -> float | None:
@@ -149,11 +157,33 @@ def _mark(goal: Goal, figure: float, ratio: float, bad: int) -> str:
     return MET if reached and not bad else MISSED
 
 
-def conclude(result: Result, goals: Sequence[Goal], *, show_unbelieved: bool = False) -> None:
-    """Judge all goals, unless nobody should believe what came out."""
+def _summarize(mean: Mean, series: Sequence[Series]) -> list[Outcome]:
+    """Return the outcomes of the mean and of the worst goal. They are unknown unless every ratio is known."""
+    ratios = {goal.title: ratio for goal in mean.goals if (ratio := judge(goal, series).ratio)}
+    title = f"{len(mean.goals)} {mean.title}"
+    if len(ratios) < len(mean.goals):
+        return [Outcome(f"{title}: geometric mean", mean.wanted, None, UNKNOWN, at_most=True)]
+    worst = max(ratios, key=ratios.__getitem__)
+    figures = (
+        (f"{title}: geometric mean", mean.wanted, geometric_mean(ratios.values())),
+        (f"{title}: worst ({worst})", mean.worst_wanted, ratios[worst]),
+    )
+    return [
+        judge(Goal("", "", wanted, text, at_most=True), [Series("", "", "", [ratio])])
+        for text, wanted, ratio in figures
+    ]
+
+
+def conclude(
+    result: Result, goals: Sequence[Goal], means: Sequence[Mean] = (), *, show_unbelieved: bool = False
+) -> None:
+    """Judge all goals, and the means that consist of them, unless nobody should believe what came out."""
     result.doubts = doubts(result)
     result.believed = not result.doubts
     result.outcomes = [judge(goal, result.series) for goal in goals]
+    for mean in means:
+        if set(mean.goals) <= set(goals):
+            result.outcomes += _summarize(mean, result.series)
     if not result.believed and not show_unbelieved:
         result.outcomes = [
             Outcome(one.title, one.wanted, None, UNKNOWN, one.at_most, aim=one.aim) for one in result.outcomes

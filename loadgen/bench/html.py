@@ -1,4 +1,4 @@
-"""A comparison as one HTML file: the verdict, ratios as bars, the figures, CPU by process.
+"""A comparison as one HTML file: the verdict, ratios as bars, the figures.
 
 What lives here: the page. What must not: figures (figures), marks and styles (html_charts, html_page).
 """
@@ -6,7 +6,7 @@ What lives here: the page. What must not: figures (figures), marks and styles (h
 from typing import Final
 
 from loadgen.bench.figures import Result
-from loadgen.bench.text import CPU_UNIT, cpu_rows, kind_of, result_rows, verdict
+from loadgen.bench.text import kind_of, result_rows, verdict
 from loadgen.reports import html_page
 from loadgen.reports.html_charts import Bar, bars
 from loadgen.reports.html_page import figure, html_table, repeat, section, verdict_list
@@ -19,13 +19,12 @@ def to_html(result: Result) -> str:
     title = result.title or "dws compared with other servers"
     machine = result.machine
     sub = f"{machine.cores} cores, {machine.processor}; {result.rounds} rounds of {result.seconds:g} s each."
-    figures, cpu = html_table(result_rows(result), left=(0, 4), wrap=(4,)), cpu_rows(result)
+    figures = html_table(result_rows(result), left=(0, 4), wrap=(4,))
     parts = [
         html_page.head(f"dws-loadgen bench · {result.started}", title, sub),
         verdict_list(verdict(result)),
         _chart(result),
         section("Results", figures, "Spread is (largest − smallest) / median."),
-        section(f"CPU seconds {CPU_UNIT}", html_table(cpu), "Medians, by process.") if len(cpu) > 1 else "",
         repeat(
             [
                 ("system", machine.system),

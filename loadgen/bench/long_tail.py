@@ -11,10 +11,10 @@ from urllib.parse import urlsplit
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import KIB
 from loadgen.bench import table
-from loadgen.bench.comparison import CONNECTIONS, Processes, Sender, compare
+from loadgen.bench.checked_requests import get, send
+from loadgen.bench.comparison import CONNECTIONS, Sender, compare
 from loadgen.bench.one_host.servers import DwsHost
 from loadgen.bench.peers import Nginx
-from loadgen.bench.response_checks import check_files
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import Stages
@@ -48,29 +48,29 @@ def measure_long_tail(run: Run, directory: Path) -> None:
     run.say("the long tail: a dws host, and nginx in front of nginx")
     paths = [f"/images/{number}.jpg" for number in range(run.sizes.disk_pages)]
     with ExitStack() as stack:
-        servers: dict[str, tuple[str, Processes]] = {}
+        servers: dict[str, str] = {}
         if run.wants("nginx-tail"):
             root = directory / "files"
             origin = stack.enter_context(Nginx(directory / "origin", root, http_config=_KEEP_ALIVE))
             proxy = stack.enter_context(_nginx_proxy(directory / "nginx", origin))
             run.result.versions["nginx"] = proxy.version
-            servers["nginx-tail"] = proxy.url, [("nginx", origin.pid), ("nginx proxy", proxy.pid)]
+            servers["nginx-tail"] = proxy.url
             for batch in grouped(paths, _BATCH_FILES):
                 interrupts.check()
                 write_files(root, _images(batch))
         if run.wants("host-tail"):
             host = stack.enter_context(DwsHost(run, directory / "host"))
-            servers["host-tail"] = host.url, host.processes
+            servers["host-tail"] = host.url
             with host.client(timeout_s=60) as client:
                 for batch in grouped(paths, _BATCH_FILES):
                     interrupts.check()
                     client.put(_images(batch))
         os.sync()
         senders = []
-        for key, (url, processes) in servers.items():
-            browsers = Browsers(url, _GALLERIES)
-            check_files(browsers, _images(paths[:_CHECKED_FILES]))
-            senders.append(Sender(key, url, browsers.traffic(draw_evenly(paths)), processes, directory))
+        for key, url in servers.items():
+            # wrk would not notice a redirect or a wrong body.
+            send(url, [get(url + path, image) for path, image in _images(paths[:_CHECKED_FILES]).items()])
+            senders.append(Sender(key, url, Browsers(url, _GALLERIES).traffic(draw_evenly(paths)), directory))
         for sender in senders:
             # A count and not a duration, so that a slow server's cache is as full as a fast server's.
             sender.send(CONNECTIONS, len(paths))

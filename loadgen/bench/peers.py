@@ -23,6 +23,7 @@ from typing import Any, Final, Self
 
 from msgspec import Struct
 
+from loadgen.bench.driving import DriverFailed
 from patterns.zeromq import interrupts
 
 _START_S: Final = 30.0
@@ -52,27 +53,12 @@ http {{
 """
 
 
-# Heads that were made elsewhere, one a line. No two bodies are alike, and a server gains nothing by
-# compressing them.
-_WRK_SEND_SCRIPT: Final = """\
-local heads, noise, count = {}, "", 0
-function init(args)
-  for line in io.lines(args[1]) do heads[#heads + 1] = line:gsub("\\t", "\\r\\n") .. "\\r\\n\\r\\n" end
-  for _ = 17, tonumber(args[2]) do noise = noise .. string.char(math.random(0, 255)) end
-end
-function request()
-  count = count + 1
-  local head = heads[count % #heads + 1]
-  return noise == "" and head or head .. noise .. string.format("%016d", count)
-end
-"""
-
 _WRK_RESULT: Final = """\
 function done(summary)
   local errors = summary.errors
   io.write(string.format(
-    '\\nRESULT {"requests":%d,"bytes":%d,"duration_us":%d,"status":%d,"failed":%d}\\n',
-    summary.requests, summary.bytes, summary.duration, errors.status,
+    '\\nRESULT {"requests":%d,"duration_us":%d,"status":%d,"failed":%d}\\n',
+    summary.requests, summary.duration, errors.status,
     errors.connect + errors.read + errors.write + errors.timeout))
 end
 """
@@ -86,14 +72,9 @@ class Asked(Struct):
     """One run of wrk. status: answers of 400 and above; failed: connections that broke or timed out."""
 
     requests: int
-    bytes: int
     duration_us: int
     status: int
     failed: int
-
-    @property
-    def requests_per_s(self) -> float:
-        return self.requests * 1e6 / self.duration_us
 
 
 class Wrk:
@@ -102,14 +83,6 @@ class Wrk:
     def __init__(self, directory: Path) -> None:
         self._program = find("wrk", "Debian package wrk")
         self._directory = directory
-
-    def send(
-        self, url: str, heads: Sequence[Sequence[str]], size_bytes: int, seconds: float, connections: int
-    ) -> Asked:
-        """These requests in turn, each given by its lines, with a body of no or more than 16 bytes."""
-        file = self._directory / "heads.txt"
-        file.write_text("".join("\t".join(lines) + "\n" for lines in heads), "utf-8")
-        return self.run_script(url, _WRK_SEND_SCRIPT, seconds, connections, str(file), str(size_bytes))
 
     def run_script(self, url: str, source: str, seconds: float, connections: int, *arguments: str) -> Asked:
         """Run wrk with a Lua script that builds the requests."""
@@ -219,10 +192,6 @@ class Nginx(Child):
         self._run([self._program, *places], log, directory)
         self._await(lambda: answers(self.url + "/"), log)
 
-    @property
-    def pid(self) -> int:
-        return self._processes[0].pid
-
 
 class Benchmarked(Struct):
     """What `weed benchmark` said of one of its two tests."""
@@ -261,12 +230,6 @@ class SeaweedFS(Child):
         for number in range(2):
             self._add_volume_server(number)
         self._await(lambda: "fid" in self._assign(), log)
-
-    @property
-    def nodes(self) -> list[tuple[str, int]]:
-        """(name, pid) of each process."""
-        names = ["master", *(f"volume-{number}" for number in range(1, len(self._processes)))]
-        return [(name, process.pid) for name, process in zip(names, self._processes, strict=True)]
 
     def benchmark(self, what: str, count: int, size_bytes: int, clients: int) -> Benchmarked:
         """`weed benchmark`, so many clients at a time: `write` stores so many files on two servers, `read`
@@ -313,6 +276,19 @@ def parse_benchmark(said: str) -> Benchmarked | None:
         return None
     completed, failed, rate = found.values()
     return Benchmarked(int(completed), float(rate), int(failed))
+
+
+def h2load(*arguments: str) -> int:
+    """Run h2load, and return the bytes of all bodies. DriverFailed unless each got a whole 2xx response."""
+    output = output_of([find("h2load", "Debian package nghttp2-client"), *arguments])
+    if "--h1" not in arguments and "Application protocol: h2\n" not in output:
+        raise DriverFailed("h2load could not negotiate HTTP/2 with the server")
+    if not (found := re.search(r"(?s)(\d+) total,.* (\d+) succeeded,.* (\d+) 2xx,.*\((\d+)\) data", output)):
+        raise DriverFailed(f"h2load printed no summary: {output.strip()[-300:]}")
+    total, succeeded, with_2xx, body_bytes = map(int, found.groups())
+    if (good := min(succeeded, with_2xx)) < total:
+        raise DriverFailed(f"only {good:,} of h2load's {total:,} requests got a whole 2xx response")
+    return body_bytes
 
 
 def find(name: str, package: str, beside: Path | None = None) -> str:

@@ -1,6 +1,8 @@
-"""The private memory of a cluster's processes, as Linux reports them."""
+"""The CPU time and the private memory of a cluster's processes, as Linux reports them."""
 
+import resource
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -8,6 +10,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import psutil
+
+from loadgen.bench.driving import DriverFailed
 
 #: The role and the id of each process. Several processes may have the same role.
 Nodes = Sequence[tuple[str, int]]
@@ -26,9 +30,34 @@ class FamilyPeak:
 
 def family_memory(nodes: Nodes) -> Counter[int]:
     """Return the private bytes of these processes and of their descendants, by process id."""
-    parents = [psutil.Process(pid) for _, pid in nodes]
-    family = [each for parent in parents for each in (parent, *parent.children(recursive=True))]
-    return Counter({process.pid: _private_bytes(process) for process in family})
+    return Counter({process.pid: _private_bytes(process) for process in _family(nodes)})
+
+
+def family_cpu_s(nodes: Nodes) -> float:
+    """Return the CPU time of these processes and of their descendants, including those that have ended."""
+    total_s = 0.0
+    for process in _family(nodes):
+        # The time of a process that has just ended is counted with its parent.
+        with suppress(psutil.NoSuchProcess, OSError):
+            ended = process.cpu_times()
+            # This is the clock id that clock_getcpuclockid(3) returns. /proc counts only in steps of 10 ms.
+            own_s = time.clock_gettime(~process.pid * 8 + 2)
+            total_s += own_s + ended.children_user + ended.children_system
+    return total_s
+
+
+def ended_children_cpu_s() -> float:
+    """Return the CPU time of the commands that this process has run."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def _family(nodes: Nodes) -> list[psutil.Process]:
+    try:
+        parents = [psutil.Process(pid) for _, pid in nodes]
+        return [each for parent in parents for each in (parent, *parent.children(recursive=True))]
+    except psutil.NoSuchProcess as error:
+        raise DriverFailed(f"the server process {error.pid} exited during the measurement") from error
 
 
 @contextmanager

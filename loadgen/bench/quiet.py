@@ -9,7 +9,6 @@ we wrote. Time that the hypervisor gave to other guests counts as other processe
 import os
 import time
 from collections import defaultdict
-from collections.abc import Iterable
 from typing import Final
 
 import psutil
@@ -105,23 +104,3 @@ def _processes() -> dict[int, _Seen]:
 
 def _stolen() -> float:
     return float(getattr(psutil.cpu_times(), "steal", 0.0))
-
-
-def cpu_of_ended() -> float:
-    """CPU seconds of all processes that this one has started and waited for."""
-    times = os.times()
-    return times.children_user + times.children_system
-
-
-def cpu_of(pids: Iterable[tuple[str, int]]) -> dict[str, float]:
-    """CPU seconds of these processes and of what they have started since, by name, which several may have."""
-    found: dict[str, float] = {}
-    ended = set()
-    for name, pid in pids:
-        try:
-            process = psutil.Process(pid)
-            family = [process, *process.children(recursive=True)]
-            found[name] = found.get(name, 0.0) + sum(sum(one.cpu_times()[:2]) for one in family)
-        except psutil.Error:
-            ended.add(name)  # its figure is missing then, not wrong
-    return {name: used_s for name, used_s in found.items() if name not in ended}

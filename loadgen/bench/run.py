@@ -16,7 +16,6 @@ import psutil
 from msgspec import Struct
 
 from dws.protocol.limits import GIB, KIB, MIB
-from loadgen.bench.driving import Measured
 from loadgen.bench.figures import BUSY_SHARE, Machine, Result, Series
 from loadgen.bench.quiet import Looks
 from loadgen.bench.text import figure_text
@@ -60,10 +59,9 @@ SMALL: Final = Sizes(
 class Run:
     def __init__(
         self, result: Result, keys: Sequence[str], directory: Path, sizes: Sizes, say: Say,
-        site: Path | None = None, baseline: Path | None = None,
+        site: Path | None = None,
     ) -> None:  # fmt: skip
         self.site = site
-        self.baseline = baseline
         self.result = result
         self.keys = set(keys)
         self.directory = directory
@@ -82,16 +80,13 @@ class Run:
 
     # -- measuring -----------------------------------------------------------------------------
 
-    def note(self, key: str, value: float, measured: Measured | None = None) -> None:
-        """One round's figure of a key."""
-        series = self._series[key]
-        series.rates.append(value)
-        self.say(f"  {key:<20} {figure_text(value, series.unit)}")
-        if measured is not None:
-            series.bad += measured.bad
-            series.problem = series.problem or measured.problem
-            for name, used_s in measured.cpu.items():
-                series.cpu.setdefault(name, []).append(used_s)
+    def note(self, key: str, value: float, bad: int = 0, problem: str = "") -> None:
+        """Record this round's figure of a key, if it is wanted. `problem` describes `bad` failed requests."""
+        if series := self._series.get(key):
+            series.rates.append(value)
+            series.bad += bad
+            series.problem = series.problem or problem
+            self.say(f"  {key:<24} {figure_text(value, series.unit)}")
 
     def lacks(self, keys: Sequence[str], why: str) -> None:
         """These cannot be measured here. Named once in the result."""

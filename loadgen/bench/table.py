@@ -5,7 +5,7 @@ What lives here: the list. What must not: measuring (stages), judging (figures).
 
 from typing import Final
 
-from loadgen.bench.figures import Goal, Series
+from loadgen.bench.figures import Goal, Mean, Series
 
 #: key → (title, unit), in the order in which a round measures.
 CALLERS: Final = {
@@ -25,29 +25,82 @@ PAGE_LOADS: Final = {
     "host-bundled": ("dws host: second visit, a bundler's file names", "ms"),
     "caddy-bundled": ("Caddy: second visit, a bundler's file names", "ms"),
 }
-HTTP2: Final = {
-    "host-h2": ("dws host: browser requests over HTTP/2", "requests/s"),
-    "caddy-h2": ("Caddy, one thread: browser requests over HTTP/2", "requests/s"),
+_OBJECT_STEPS: Final = {"put": "PUT", "get": "GET", "head": "HEAD", "reget": "GET again", "delete": "DELETE"}
+#: The everyday jobs of each part. An object's job ends with its size and its number of connections.
+_EVERYDAY_JOBS: Final = {
+    "objects": {
+        f"{step}-{size}-c{connections}": f"S3 {verb}, {size_text}, {connections} at once"
+        for size, size_text in (("1k", "1 kB"), ("100k", "100 kB"), ("5m", "5 MB"))
+        for connections in (1, 32)
+        for step, verb in _OBJECT_STEPS.items()
+        if (step, connections) != ("reget", 1)
+    },
+    "large": {
+        "multipart": "S3 multipart, 100 MB", "put-100m": "S3 PUT, 100 MB", "get-100m": "S3 GET, 100 MB",
+        "range-16k": "S3 ranges of 16 kB", "range-1m": "S3 ranges of 1 MB", "copy-10k": "S3 copies, 10 kB",
+        "copy-100m": "S3 copy, 100 MB", "get-missing": "S3 GET of missing keys",
+    },
+    "versions": {
+        "put-version": "S3 PUT of versions", "get-version": "S3 GET by version",
+        "list-versions": "S3 listing of 200 versions",
+    },
+    "listings": {
+        "put-tiny": "S3 PUT, 20 bytes", "list-keys": "S3 listing of 50,000 keys",
+        "list-folders": "S3 listing of 500 folders", "list-folder": "S3 listing of 100 keys",
+        "delete-many": "S3 deletion of 1,000 keys",
+    },
+    "commands": {
+        "cli-put-tiny": "put of a tiny file", "cli-put-tree": "put of 500 files", "cli-ls": "ls of 500 files",
+        "cli-get-tree": "get of 500 files", "cli-put-large": "put of 100 MB",
+        "cli-get-large": "get of 100 MB", "deploy": "deploy of 500 files", "redeploy": "deploy of 5 changes",
+        "s5cmd-put": "s5cmd's upload of 100 MB", "start-up": "start of the command itself",
+    },
+    "web": {
+        "handshake": "TLS handshake and GET",
+        **{
+            f"{version}-{size}": f"{protocol}, {size_text}"
+            for version, protocol in (("h1", "HTTP/1.1"), ("h2", "HTTP/2"))
+            for size, size_text in (("10k", "10 kB"), ("1m", "1 MB"), ("100m", "100 MB"))
+        },
+        "unchanged": "status 304", "not-found": "status 404", "first-visit": "first visit, 30 kB",
+        "compress-first": "compression, first visit", "compress-again": "compression, again",
+        "proxy-tiny": "proxied GET", "proxy-compress": "proxied GET with compression",
+        "websocket-100": "WebSocket, 100 bytes", "websocket-64k": "WebSocket, 64 kB",
+    },
+}  # fmt: skip
+#: The peers of each part. The targets refer to the first one. Garage has no versions.
+_EVERYDAY_PEERS: Final = {
+    **dict.fromkeys(("objects", "large", "listings"), ("minio", "garage")),
+    **{"versions": ("minio",), "commands": ("minio",), "web": ("caddy",)},
 }
-LARGE_FILES: Final = {
-    f"{server}-{direction}": (f"{title}: CPU time for a 512 MiB {direction}load by s5cmd", "s")
-    for direction in ("up", "down")
-    for server, title in (("host", "dws host"), ("minio", "MinIO"))
+#: The highest acceptable ratios of CPU time that are below the one for any job.
+_EVERYDAY_LIMITS: Final = {
+    "get-1k-c1": 0.7, "get-100k-c1": 0.7, "get-version": 0.8, "get-missing": 0.8, "get-5m-c1": 0.9,
+    "get-5m-c32": 0.9, "get-100m": 0.9, "proxy-tiny": 0.9, "websocket-100": 1.1, "websocket-64k": 1.1,
+}  # fmt: skip
+_ANY_JOB_LIMIT: Final = 1.2
+_SERVERS: Final = {"host": "dws", "minio": "MinIO", "garage": "Garage", "caddy": "Caddy"}
+#: The rows of each part and server. A user waits for a command, so its duration has a row too.
+EVERYDAY_ROWS: Final = {
+    part: {
+        side: {
+            f"{side}-{job}{suffix}": (f"{_SERVERS[side]}: {title}: {figure}", "ms")
+            for job, title in jobs.items()
+            for suffix, figure in (("", "CPU time"), ("-time", "time"))
+            if not suffix or part == "commands"
+        }
+        for side in ("host", *_EVERYDAY_PEERS[part])
+    }
+    for part, jobs in _EVERYDAY_JOBS.items()
 }
-PHOTOS: Final = {
-    f"{server}-photos-{direction}": (f"{title}: CPU time to {direction}load 250 photos by s5cmd", "s")
-    for direction in ("up", "down")
-    for server, title in (("host", "dws host"), ("minio", "MinIO"))
+_EVERYDAY_PARTS: Final = {
+    f"everyday-{part}": {key: row for rows in sides.values() for key, row in rows.items()}
+    for part, sides in EVERYDAY_ROWS.items()
 }
+EVERYDAY: Final = {key: row for rows in _EVERYDAY_PARTS.values() for key, row in rows.items()}
 _HOST_SIDES: Final = {"host": "dws host", "peers": "Caddy + MinIO"}
 IDLE_MEMORY: Final = {f"{side}-idle": (f"{title}: idle memory", "MiB") for side, title in _HOST_SIDES.items()}
-_SLOW_CROWDS: Final = {
-    "phones": "100 phones upload",
-    "thin": "10 uploads on one line",
-    "gallery": "300 view photos",
-    "film": "300 watch a film",
-    "many": "2,000 view photos",
-}
+_SLOW_CROWDS: Final = {"phones": "100 phones upload", "many": "2,000 view photos"}
 _CROWD_FIGURES: Final = {
     "failed": ("failures", "people"),
     "wait": ("longest wait", "s"),
@@ -72,7 +125,6 @@ BUSY_HOST: Final = {
     for job, title in _S3_JOBS.items()
     for side, servers in _HOST_SIDES.items()
 }
-_DISK_DELAYS_MS: Final = (1, 5)
 _COLD_JOBS: Final = {
     "page": "a page with 40 images",
     "thumbs-up": "upload of 2,000 thumbnails",
@@ -82,39 +134,23 @@ _COLD_JOBS: Final = {
     "large-up": "upload of 400 MiB",
     "large-down": "150 ranges of 16 KiB",
 }
-COLD_JOB_ROWS: Final = {
-    delay: {
-        f"{side}-{delay}ms-{job}{suffix}": (f"{servers}, {delay} ms: {title}{figure}", unit)
-        for job, title in _COLD_JOBS.items()
-        for suffix, figure, unit in (("", "", "ms"), ("-mb", ": read", "MB"))
-        for side, servers in _HOST_SIDES.items()
-    }
-    for delay in _DISK_DELAYS_MS
+COLD_JOBS: Final = {
+    f"{side}-cold-{job}": (f"{servers}, cold disk: {title}", "MB" if job == "page-mb" else "ms")
+    for job, title in (_COLD_JOBS | {"page-mb": "read for 600 images"}).items()
+    for side, servers in _HOST_SIDES.items()
 }
 _COLD_PHASES: Final = {"alone": "alone", "backup": "during a backup", "scrub": "during a scrub"}
-COLD_VISITOR_ROWS: Final = {
-    delay: {
-        f"host-{delay}ms-{phase}-{figure}": (f"dws host, {delay} ms: visitors {when}: {title}", unit)
-        for phase, when in _COLD_PHASES.items()
-        for figure, title, unit in (("p99", "p99", "ms"), ("mb", "read", "MB"))
-    }
-    | {f"host-{delay}ms-backup-time": (f"dws host, {delay} ms: backup beside visitors", "s")}
-    for delay in _DISK_DELAYS_MS
+COLD_VISITORS: Final = {
+    f"cold-{phase}": (f"dws host, cold disk: visitors' p99 {when}", "ms")
+    for phase, when in _COLD_PHASES.items()
 }
-_COLD_ROWS: Final = {delay: COLD_JOB_ROWS[delay] | COLD_VISITOR_ROWS[delay] for delay in _DISK_DELAYS_MS}
-COLD_DISK: Final = {key: row for rows in _COLD_ROWS.values() for key, row in rows.items()}
 LONG_TAIL: Final = {
     "host-tail": ("dws host: 20,000 images of 32 KiB", "requests/s"),
     "nginx-tail": ("nginx proxying to nginx: 20,000 images of 32 KiB", "requests/s"),
 }
-_BULK_CHANGES: Final = {"rm": "removal", "undo": "undo", "mv": "move"}
 BULK: Final = {
-    f"{side}-{command}{suffix}": (f"{release}: {change} of 100,000 files: {title}", unit)
-    for command, change in _BULK_CHANGES.items()
-    for suffix, title, unit in (("", "time", "s"), ("-memory", "peak memory", "MB"))
-    for side, release in (("bulk", "dws"), ("baseline", "baseline"))
+    f"bulk-{command}": (f"dws {command} of 100,000 files", "s") for command in ("rm", "undo", "mv")
 }
-BULK_BASELINE: Final = {key: row for key, row in BULK.items() if key.startswith("baseline")}
 #: The rows for each kind of file names.
 MANY_FILES_ROWS: Final = {
     kind: {
@@ -122,8 +158,6 @@ MANY_FILES_ROWS: Final = {
         for row, title, unit in (
             ("wanted", "files to store", "files"),
             ("stored", "files stored in 512 MiB", "files"),
-            ("first", "upload of the first 100,000", "files/s"),
-            ("last", "upload of the last 100,000", "files/s"),
             ("memory-tenth", "private memory after a tenth", "MiB"),
             ("memory-end", "private memory at the end", "MiB"),
             ("memory-added", "growth of private memory", "MiB"),
@@ -134,10 +168,7 @@ MANY_FILES_ROWS: Final = {
     for kind in ("ordered", "random")
 }
 MANY_FILES: Final = {key: row for rows in MANY_FILES_ROWS.values() for key, row in rows.items()}
-_PROXY_JOBS: Final = {
-    "gets": "4,000 GETs", "posts": "4,000 POSTs", "logins": "4,000 GETs with forward_auth",
-    "down": "200 MB down", "up": "200 MB up",
-}  # fmt: skip
+_PROXY_JOBS: Final = {"posts": "4,000 POSTs", "down": "200 MB down", "up": "200 MB up"}
 PROXIES: Final = {
     "proxy-memory": ("dws host: memory added by ten proxies", "MiB"),
     **{
@@ -149,7 +180,6 @@ PROXIES: Final = {
     "proxy-failed-post": ("dws proxy: failed POSTs while an upstream restarts", "requests"),
     "proxy-site-alone": ("dws host: a static site alone", "requests/s"),
     "proxy-site-beside": ("dws host: a static site beside a proxied download", "requests/s"),
-    "proxy-site-guarded": ("dws host: a static site behind an address list and a rate limit", "requests/s"),
 }
 #: Each task's title, the program to compare with, and the highest acceptable ratio of their times.
 _LAPTOP_TASKS: Final = {
@@ -168,7 +198,6 @@ IMPORT: Final = {
     "import-time": ("dws import of 20,000 small objects and 1 GiB: time", "s"),
     "import-memory": ("dws import: peak memory", "MB"),
     "import-again-time": ("dws import without changes: time", "s"),
-    "import-again-sent": ("dws import without changes: downloaded, with listings", "MB"),
     "mirror-time": ("mc mirror of 20,000 small objects and 1 GiB: time", "s"),
     "mirror-memory": ("mc mirror: peak memory", "MB"),
 }
@@ -181,18 +210,15 @@ BACKUP_PAGES: Final = {
     "restore-folder": ("restore of one folder in 100: downloaded", "MB"),
 }
 BACKUP_MIXED: Final = {
-    f"{side}-mixed{suffix}": (f"{program} backup of 1 GiB of mixed files: {title}", unit)
-    for suffix, title, unit in (("", "time", "s"), ("-size", "uploaded", "MB"))
-    for side, program in (("backup", "dws"), ("restic", "restic"))
+    f"{side}-mixed": (f"{name} backup of 1 GiB of mixed files", "s")
+    for side, name in (("backup", "dws"), ("restic", "restic"))
 }
 BACKUP_MEMORY: Final = {
-    f"{command}-{size}": (f"{command} of a {title} file: peak memory", "MB")
-    for command in ("backup", "restore")
-    for size, title in (("small", "1 MiB"), ("medium", "256 MiB"), ("large", "2 GiB"))
+    f"backup-{size}": (f"backup of a {title} file: peak memory", "MB")
+    for size, title in (("medium", "256 MiB"), ("large", "2 GiB"))
 }
 DISTANT_RESTORE: Final = {
-    f"{side}-400k{suffix}": (f"{program} restore of 2,000 files of 400 kB at 50 ms: {title}", unit)
-    for suffix, title, unit in (("", "time", "s"), ("-memory", "peak memory", "MB"))
+    f"{side}-400k": (f"{program} restore of 2,000 files of 400 kB at 50 ms", "s")
     for side, program in (("restore", "dws"), ("restic", "restic"))
 }
 _BACKUPS: Final = {**BACKUP_PAGES, **BACKUP_MIXED, **BACKUP_MEMORY, **DISTANT_RESTORE}
@@ -215,32 +241,38 @@ THREE_HOSTS: Final = {
     for row, (title, unit) in _THREE_HOST_ROWS.items()
     for side, cluster in (("dws3", "3 dws hosts"), ("minio3", "3 MinIO nodes"))
 }
-_IDLE_HOST_ROWS: Final = {
-    "idle-cpu": ("CPU time of the average host", "%"),
-    "idle-writes": ("most writes of a host in a day", "GB"),
-    "idle-failover": ("leader's host lost, longest request", "s"),
-}
 IDLE_HOSTS: Final = {
-    f"{side}-{row}": (f"{release}, 3 idle hosts: {title}", unit)
-    for row, (title, unit) in _IDLE_HOST_ROWS.items()
-    for side, release in (("hosts", "dws"), ("baseline", "baseline"))
+    "hosts-idle-cpu": ("3 idle hosts: CPU time of the average host", "%"),
+    "hosts-idle-writes": ("3 idle hosts: most writes of a host in a day", "GB"),
+    "hosts-idle-failover": ("3 idle hosts: leader's host lost, longest request", "s"),
 }
 #: The rows that are measured without --only.
-ROUNDS: Final = {**CALLERS, **WEED, **LONG_TAIL, **PAGE_LOADS, **HTTP2, **LARGE_FILES}
+ROUNDS: Final = {**CALLERS, **WEED, **LONG_TAIL, **PAGE_LOADS, **EVERYDAY}
 ALL: Final = {
-    **ROUNDS, **_BACKUPS, **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT,
-    **THREE_HOSTS, **MANY_FILES, **PROXIES, **COLD_DISK, **IDLE_HOSTS,
+    **ROUNDS, **_BACKUPS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT,
+    **THREE_HOSTS, **MANY_FILES, **PROXIES, **COLD_JOBS, **COLD_VISITORS, **IDLE_HOSTS,
 }  # fmt: skip
 
+_EVERYDAY_GOALS: Final = tuple(
+    Goal(
+        f"host-{job}", f"{peer}-{job}",
+        None if peer == "garage" else _EVERYDAY_LIMITS.get(job, _ANY_JOB_LIMIT),
+        f"{title}: CPU time vs {_SERVERS[peer]}", at_most=True,
+    )
+    for part, jobs in _EVERYDAY_JOBS.items()
+    for job, title in jobs.items()
+    for peer in _EVERYDAY_PEERS[part]
+)  # fmt: skip
+MEANS: Final = (
+    Mean("jobs vs MinIO and Caddy", [it for it in _EVERYDAY_GOALS if it.wanted], 0.6, _ANY_JOB_LIMIT),
+    Mean("S3 jobs vs Garage", [it for it in _EVERYDAY_GOALS if not it.wanted]),
+)
 _ONE_HOST_GOALS: Final = (
     Goal("host-visit", "caddy-visit", 1.1, "first visit: time vs Caddy", at_most=True),
     Goal("host-revisit", "caddy-revisit", 1.5, "second visit, new files: time vs Caddy", at_most=True),
     Goal("host-revisit", "caddy-revisit-old", 1.5, "the same with old files", at_most=True, aim=True),
     Goal("host-bundled", "caddy-bundled", 1.5, "second visit, bundled site: time vs Caddy", at_most=True),
-    Goal("host-h2", "caddy-h2", 0.8, "HTTP/2 requests per second vs Caddy with one thread"),
-    Goal("host-down", "minio-down", 2.5, "512 MiB download: server CPU time vs MinIO", at_most=True),
-    Goal("host-up", "minio-up", 1.6, "512 MiB upload: server CPU time vs MinIO", at_most=True),
-    Goal("host-tail", "nginx-tail", 0.35, "the long tail: one host vs nginx proxying to nginx"),
+    Goal("host-tail", "nginx-tail", 0.8, "the long tail: one host vs nginx proxying to nginx"),
 )
 _CROWD_GOALS: Final = tuple(
     Goal(
@@ -262,34 +294,18 @@ _BUSY_HOST_GOALS: Final = tuple(
 )  # fmt: skip
 _COLD_JOB_GOALS: Final = tuple(
     Goal(
-        f"host-{delay}ms-{job}{suffix}", f"peers-{delay}ms-{job}{suffix}", wanted,
-        f"{delay} ms disk, {title}: {figure}", at_most=True, harmless=harmless,
+        f"host-cold-{job}", f"peers-cold-{job}", 1.2 if job == "large-down" else 1.5,
+        f"cold disk, {title}: time vs Caddy + MinIO", at_most=True,
     )
-    for delay in _DISK_DELAYS_MS
     for job, title in _COLD_JOBS.items()
-    for suffix, wanted, harmless, figure in (
-        ("", 1.5, 0, "time vs Caddy + MinIO"),
-        ("-mb", 2, 20, "bytes read vs Caddy + MinIO, if over 20 MB"),
-    )
-    # An upload may read nothing at all, and then has no ratio.
-    if not (suffix and job.endswith("-up"))
-)  # fmt: skip
-_COLD_VISITOR_GOALS: Final = tuple(
-    Goal(
-        f"host-{delay}ms-{phase}-p99", f"host-{delay}ms-alone-p99", 2,
-        f"{delay} ms disk: visitors' p99 {_COLD_PHASES[phase]} vs alone", at_most=True,
-    )
-    for delay in _DISK_DELAYS_MS
-    for phase in ("backup", "scrub")
 )  # fmt: skip
 _MANY_FILES_GOALS: Final = tuple(
     goal
-    for kind, rate_share in (("ordered", 1 / 3), ("random", None))
+    for kind in MANY_FILES_ROWS
     for goal in (
         Goal(f"{kind}-stored", f"{kind}-wanted", 1, f"{kind} names: share stored, without a kill"),
         Goal(f"{kind}-memory-added", "", 50, f"{kind} names: MiB added after the first tenth", at_most=True),
         Goal(f"{kind}-start-full", f"{kind}-start-empty", 3, f"{kind} names: restart vs empty", at_most=True),
-        Goal(f"{kind}-last", f"{kind}-first", rate_share, f"{kind} names: last vs first upload rate"),
     )
 )
 _PROXY_GOALS: Final = (
@@ -297,39 +313,31 @@ _PROXY_GOALS: Final = (
     *(
         Goal(f"host-proxy-{job}", f"caddy-proxy-{job}", 1.5, f"proxy, {title}: CPU vs Caddy", at_most=True)
         for job, title in _PROXY_JOBS.items()
-        if job != "logins"
     ),
-    Goal("host-proxy-logins", "caddy-proxy-logins", 1, "proxy with forward_auth: CPU vs Caddy", at_most=True),
-    Goal("proxy-site-guarded", "proxy-site-alone", 0.9, "a site with an address list and a limit vs alone"),
     Goal("proxy-failed-get", "", 0, "failed GETs while an upstream restarts", at_most=True),
     # A POST is never repeated, so each of the 32 connections may lose the one that it had in flight.
     Goal("proxy-failed-post", "", 32, "failed POSTs while an upstream restarts", at_most=True),
     Goal("proxy-site-beside", "proxy-site-alone", 0.8, "a site beside a proxied 1 Gbit/s vs alone", aim=True),
 )
-_BULK_GOALS: Final = tuple(
-    Goal(
-        f"bulk-{command}{suffix}", f"baseline-{command}{suffix}", wanted,
-        f"{change} of 100,000 files: {title} vs the baseline", at_most=True,
-    )
-    for command, change in _BULK_CHANGES.items()
-    for suffix, title, wanted in (("", "time", 1), ("-memory", "peak memory", None))
-)  # fmt: skip
 _LAPTOP_GOALS: Final = tuple(
     Goal(f"laptop-{task}", f"{peer}-{task}", wanted, f"{title} at 50 ms: time vs {peer}", at_most=True)
     for task, (title, peer, wanted) in _LAPTOP_TASKS.items()
 )
 GOALS: Final = (
     *_ONE_HOST_GOALS,
-    Goal("host-photos-down", "minio-photos-down", 2, "250 photos down: server CPU vs MinIO", at_most=True),
-    Goal("host-photos-up", "minio-photos-up", 1.3, "250 photos up: server CPU vs MinIO", at_most=True),
+    *_EVERYDAY_GOALS,
+    *(
+        Goal(f"host-{job}-time", f"minio-{job}-time", None, f"{title}: time vs MinIO's")
+        for job, title in _EVERYDAY_JOBS["commands"].items()
+    ),
     Goal("host-idle", "peers-idle", None, "idle memory vs Caddy + MinIO"),
     *_CROWD_GOALS,
     *_BUSY_HOST_GOALS,
     *_COLD_JOB_GOALS,
-    *_COLD_VISITOR_GOALS,
-    *_BULK_GOALS,
+    Goal("host-cold-page-mb", "peers-cold-page-mb", 2, "cold disk: bytes read vs Caddy", at_most=True),
+    Goal("cold-backup", "cold-alone", 2, "cold disk: visitors' p99 during a backup vs alone", at_most=True),
+    Goal("cold-scrub", "cold-alone", 2, "cold disk: visitors' p99 during a scrub vs alone", at_most=True),
     *_MANY_FILES_GOALS,
-    Goal("hosts-idle-cpu", "baseline-idle-cpu", 0.6, "idle host: CPU time vs the baseline", at_most=True),
     Goal("hosts-idle-writes", "", 1.5, "GB that an idle host writes in a day", at_most=True),
     *_PROXY_GOALS,
     *_LAPTOP_GOALS,
@@ -343,27 +351,24 @@ GOALS: Final = (
     Goal("backup-mixed", "restic-mixed", 1.5, "backup of mixed files: time vs restic", at_most=True),
     Goal("restore-400k", "restic-400k", 2, "distant restore of 400 kB files: time vs restic", at_most=True),
     Goal("backup-large", "backup-medium", 1.25, "backup memory, 2 GiB vs 256 MiB", at_most=True),
-    Goal("restore-large", "restore-medium", 1.25, "restore memory, 2 GiB vs 256 MiB", at_most=True),
 )  # fmt: skip
 
 
 #: For --only: what to say for several keys at once.
 GROUPS: Final = {
+    "everyday": tuple(EVERYDAY),
+    **{group: tuple(rows) for group, rows in _EVERYDAY_PARTS.items()},
     "one-host": tuple(key for goal in _ONE_HOST_GOALS for key in (goal.subject, goal.peer)),
     "three-hosts": tuple(THREE_HOSTS),
     "idle-hosts": tuple(IDLE_HOSTS),
     "page-loads": tuple(PAGE_LOADS),
-    "http2": tuple(HTTP2),
-    "large-files": tuple(LARGE_FILES),
-    "photos": tuple(PHOTOS),
     "idle": tuple(IDLE_MEMORY),
     "crowds": tuple(SLOW_CROWDS),
     **{f"crowd-{crowd}": tuple(rows) for crowd, rows in SLOW_CROWD_ROWS.items()},
     "busy-host": tuple(BUSY_HOST),
-    "cold-disk": tuple(COLD_DISK),
-    **{f"cold-{delay}ms": tuple(rows) for delay, rows in _COLD_ROWS.items()},
-    **{f"cold-jobs-{delay}ms": tuple(rows) for delay, rows in COLD_JOB_ROWS.items()},
-    **{f"cold-visitors-{delay}ms": tuple(rows) for delay, rows in COLD_VISITOR_ROWS.items()},
+    "cold-disk": (*COLD_JOBS, *COLD_VISITORS),
+    "cold-jobs-5ms": tuple(COLD_JOBS),
+    "cold-visitors-5ms": tuple(COLD_VISITORS),
     "reads": ("tasks-read", "weed-read"),
     "writes": ("tasks-put", "weed-write"),
     "bulk": tuple(BULK),

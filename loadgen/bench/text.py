@@ -1,15 +1,13 @@
-"""A comparison for people to read: medians, ratios, CPU, and everything that speaks against them.
+"""A comparison for people to read: medians, ratios, and everything that speaks against them.
 
 What lives here: words and columns. What must not: figures (figures), HTML (html).
 """
 
-from statistics import median
 from typing import Final
 
 from loadgen.bench.figures import MET, MISSED, TOLD, UNKNOWN, Outcome, Result, notes, spread, typical
 from loadgen.reports.text import Mark, table, verdict_text
 
-CPU_UNIT: Final = "per million requests"
 _KINDS: Final = {MET: "ok", MISSED: "bad", UNKNOWN: "warn", TOLD: "note"}
 
 
@@ -26,9 +24,6 @@ def to_text(result: Result) -> str:
         table(result_rows(result), left=(0, 4)),
         "",
     ]
-    cpu = cpu_rows(result)
-    if len(cpu) > 1:
-        lines += [f"CPU seconds {CPU_UNIT}, by process:", table(cpu), ""]
     return "\n".join([*lines, verdict_text(verdict(result))])
 
 
@@ -76,19 +71,3 @@ def result_rows(result: Result) -> list[tuple[str, ...]]:
             figures = figure_text(rate, one.unit), f"{spread(one.rates):.0%}", f"{len(one.rates)}"
             rows.append((one.title, *figures, ""))
     return rows
-
-
-def cpu_rows(result: Result) -> list[tuple[str, ...]]:
-    """A heading, then a row for each series whose processes' CPU is known: medians."""
-    known = [one for one in result.series if one.cpu]
-    names = list(dict.fromkeys(name for one in known for name in one.cpu))
-    rows: list[tuple[str, ...]] = [("", *names, "total")]
-    for one in known:
-        used = {name: median(values) for name, values in one.cpu.items() if values}
-        cells = [_seconds(used[name]) if name in used else "" for name in names]
-        rows.append((one.title, *cells, _seconds(sum(used.values()))))
-    return rows
-
-
-def _seconds(value: float) -> str:
-    return f"{value:,.1f}" if value < 100 else f"{value:,.0f}"

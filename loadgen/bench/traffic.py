@@ -6,7 +6,6 @@ All random choices have fixed seeds, so every server gets the same pages in the 
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import PurePosixPath
 from typing import Final
 from urllib.parse import quote, urlsplit
 
@@ -17,19 +16,6 @@ PAGE_DRAWS: Final = 200_000
 _REFERRER_DRAWS: Final = 10_007
 _VISITOR_DRAWS: Final = 50_021
 
-#: Sec-Fetch-Dest by file name suffix. Any other file is requested as if by `fetch()`.
-_DESTINATIONS: Final = {
-    **dict.fromkeys((".html", ".htm", ".txt"), "document"),
-    **dict.fromkeys((".png", ".jpg", ".jpeg", ".gif", ".svg", ".webp", ".avif", ".ico"), "image"),
-    ".css": "style",
-    ".js": "script",
-}
-_ACCEPT: Final = {
-    "document": "text/html,application/xhtml+xml,application/xml;q=0.9,image/avif,image/webp,*/*;q=0.8",
-    "image": "image/avif,image/webp,image/apng,image/svg+xml,image/*,*/*;q=0.8",
-    "style": "text/css,*/*;q=0.1",
-}
-_FETCH_MODES: Final = {"document": "navigate", "empty": "cors"}
 _PLATFORMS: Final = {
     "Windows": "Windows NT 10.0; Win64; x64",
     "macOS": "Macintosh; Intel Mac OS X 10_15_7",
@@ -46,14 +32,6 @@ class Traffic:
     """
 
     columns: tuple[Sequence[str], ...]
-
-    def request(self, number: int) -> str:
-        return "".join(column[number % len(column)] for column in self.columns)
-
-
-def destination_of(path: str) -> str:
-    """Return the Sec-Fetch-Dest value with which a browser requests this path."""
-    return _DESTINATIONS.get(PurePosixPath(path).suffix, "empty")
 
 
 def draw_by_zipf(paths: Sequence[str], count: int = PAGE_DRAWS) -> list[str]:
@@ -73,42 +51,35 @@ class Browsers:
     Args:
         url: The site's URL, without a trailing slash.
         referring_paths: The pages that link to the requested files.
-        site_cookie: A `name=value` pair that the site has set, which each visitor sends among other cookies.
     """
 
-    def __init__(self, url: str, referring_paths: Sequence[str], site_cookie: str = "") -> None:
-        self.url = url
+    def __init__(self, url: str, referring_paths: Sequence[str]) -> None:
         self._parts = urlsplit(url)
         rng = random.Random("visitors")
-        visitors = [_visitor_fields(rng, site_cookie) for _ in range(VISITORS)]
+        visitors = [_visitor_fields(rng) for _ in range(VISITORS)]
         self._visitors = rng.choices(visitors, k=_VISITOR_DRAWS)
         referrers = draw_by_zipf(referring_paths, _REFERRER_DRAWS)
         self._referrers = [f"Referer: {url}{quote(path)}\r\n" for path in referrers]
 
     def traffic(self, paths: Sequence[str]) -> Traffic:
-        """Return GET requests for `paths`, in order."""
+        """Return GET requests for the images at `paths`, in order."""
         fields = {path: self._page_fields(path) for path in set(paths)}
         return Traffic(([fields[path] for path in paths], self._referrers, self._visitors))
 
     def _page_fields(self, path: str) -> str:
-        destination = destination_of(path)
         return (
             f"GET {self._parts.path}{quote(path)} HTTP/1.1\r\n"
             f"Host: {self._parts.netloc}\r\n"
             "Connection: keep-alive\r\n"
-            f"Accept: {_ACCEPT.get(destination, '*/*')}\r\n"
-            "Sec-Fetch-Site: same-origin\r\n"
-            f"Sec-Fetch-Mode: {_FETCH_MODES.get(destination, 'no-cors')}\r\n"
-            f"Sec-Fetch-Dest: {destination}\r\n"
+            "Accept: image/avif,image/webp,image/apng,image/svg+xml,image/*,*/*;q=0.8\r\n"
+            "Sec-Fetch-Site: same-origin\r\nSec-Fetch-Mode: no-cors\r\nSec-Fetch-Dest: image\r\n"
         )
 
 
-def _visitor_fields(rng: random.Random, site_cookie: str) -> str:
+def _visitor_fields(rng: random.Random) -> str:
     """Return the header lines that are the same in all requests of one visitor, and the final empty line."""
     platform, version = rng.choice(list(_PLATFORMS)), rng.randrange(124, 132)
     cookies = [f"_ga=GA1.1.{rng.getrandbits(30)}.{rng.getrandbits(31)}", f"session={rng.randbytes(16).hex()}"]
-    if site_cookie:
-        cookies.insert(rng.randrange(len(cookies) + 1), site_cookie)
     return (
         f"User-Agent: Mozilla/5.0 ({_PLATFORMS[platform]}) AppleWebKit/537.36 (KHTML, like Gecko) "
         f"Chrome/{version}.0.0.0 Safari/537.36\r\n"

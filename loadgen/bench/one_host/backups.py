@@ -16,11 +16,10 @@ from loadgen.bench import bucket, table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.commands import measure_command
-from loadgen.bench.one_host.large_files import write_random
-from loadgen.bench.one_host.servers import ACCESS_KEY, DWS, DwsHost, MinIO, s3_environment
+from loadgen.bench.one_host.servers import DWS, DwsHost, MinIO, s3_environment
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
-from loadgen.bench.site_files import html_pages, read_site, write_files
+from loadgen.bench.site_files import read_html, write_files, write_random
 from loadgen.bench.stages import Stages
 from loadgen.drill.relay import Relay
 from patterns.zeromq import interrupts
@@ -64,7 +63,7 @@ class _Testbed:
         self._environment = host.client_variables | s3_environment(store, directory)
         self._environment["RESTIC_PASSWORD"] = secrets.token_hex()
         self._environment["DWS_BACKUP_KEY"] = self.output_of(*DWS, "backup-key").strip()
-        bucket.Bucket(store.s3_url, ACCESS_KEY, store.secret_key).ask("PUT", "")
+        store.bucket().ask("PUT", "")
 
     def reach_store_through(self, line: Relay) -> str:
         """Make later commands use an emulated line to the store, and return the store's new URL."""
@@ -117,8 +116,7 @@ class _Texts:
     """A source of unique texts that compress like real ones, because they are excerpts of a real site."""
 
     def __init__(self, run: Run) -> None:
-        site = read_site(run.site)
-        self._html = b"".join(site[path] for path in html_pages(site))
+        self._html = read_html(run.site)
         self._random = random.Random(1)
 
     def draw(self, size_bytes: int) -> bytes:
@@ -127,11 +125,6 @@ class _Texts:
             start = self._random.randrange(len(self._html))
             text += self._html[start : start + _EXCERPT_BYTES]
         return bytes(text[:size_bytes])
-
-
-def _note(run: Run, figures: dict[str, float]) -> None:
-    for key in filter(run.wants, figures):
-        run.note(key, figures[key])
 
 
 def _put_pages(client: dws.Client, names: Sequence[str], texts: _Texts) -> None:
@@ -147,11 +140,13 @@ def measure_small_pages(run: Run, directory: Path) -> None:
     with _testbed(run, directory) as testbed:
         _put_pages(testbed.client, names, texts)
         cost = testbed.back_up()
-        figures = {"requests": cost.requests, "first": cost.uploaded_mb, "first-time": cost.elapsed_s}
-        _note(run, {f"backup-{row}": figure for row, figure in figures.items()})
+        run.note("backup-requests", cost.requests)
+        run.note("backup-first", cost.uploaded_mb)
+        run.note("backup-first-time", cost.elapsed_s)
         _put_pages(testbed.client, random.Random(1).sample(names, count // 100), texts)
         cost = testbed.back_up()
-        _note(run, {"backup-next": cost.uploaded_mb, "backup-next-time": cost.elapsed_s})
+        run.note("backup-next", cost.uploaded_mb)
+        run.note("backup-next-time", cost.elapsed_s)
         if run.wants("restore-folder"):
             run.note("restore-folder", testbed.restore("/site-50/").downloaded_mb)
 
@@ -180,8 +175,7 @@ def measure_mixed_files(run: Run, directory: Path) -> None:
         testbed.output_of(*DWS, "put", str(files), "--to", "/files")
         commands = [("backup", (*DWS, "backup", _TARGET)), ("restic", (*restic, "backup", str(files)))]
         for side, command in in_turn(run, commands):
-            cost = testbed.measure(*command)
-            _note(run, {f"{side}-mixed": cost.elapsed_s, f"{side}-mixed-size": cost.uploaded_mb})
+            run.note(f"{side}-mixed", testbed.measure(*command).elapsed_s)
 
 
 def measure_distant_restore(run: Run, directory: Path) -> None:
@@ -201,19 +195,18 @@ def measure_distant_restore(run: Run, directory: Path) -> None:
         command = (*restic, *_RESTIC_TUNING, "restore", "latest", "--target", str(files))
         for side in in_turn(run, ["restore", "restic"]):
             cost = testbed.measure(*command) if side == "restic" else testbed.restore("/files/")
-            _note(run, {f"{side}-400k": cost.elapsed_s, f"{side}-400k-memory": cost.memory_mb})
+            run.note(f"{side}-400k", cost.elapsed_s)
 
 
 def measure_memory(run: Run, directory: Path) -> None:
-    run.say("the memory of a backup and a restore, by the size of the file")
-    sizes = {"small": MIB, "medium": run.sizes.large_bytes // 4, "large": run.sizes.large_bytes * 2}
+    run.say("the memory of a backup, by the size of the file")
+    sizes = {"medium": run.sizes.large_bytes // 4, "large": run.sizes.large_bytes * 2}
     with _testbed(run, directory) as testbed:
         for size, size_bytes in sizes.items():
             file = write_random(directory / "file.bin", size_bytes)
             testbed.output_of(*DWS, "put", str(file), "--to", f"/{size}/")
             file.unlink()
-            backup, restore = testbed.back_up(), testbed.restore(f"/{size}/")
-            _note(run, {f"backup-{size}": backup.memory_mb, f"restore-{size}": restore.memory_mb})
+            run.note(f"backup-{size}", testbed.back_up().memory_mb)
 
 
 BACKUP_STAGES: Final[Stages] = (

@@ -1,18 +1,19 @@
 """The response times of a site while s5cmd keeps the same host busy: dws, and Caddy plus MinIO."""
 
-import asyncio
 import os
 import shutil
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import KIB
 from loadgen.bench import bucket, table
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.people import PATIENCE_S, PHOTO_BYTES, connection, get_request, read_head
+from loadgen.bench.checked_requests import get, p99_ms, send
+from loadgen.bench.one_host.people import PHOTO_BYTES
 from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
 from loadgen.bench.one_host.side_by_side import side_by_side
 from loadgen.bench.peers import find, output_of
@@ -37,7 +38,7 @@ def measure_busy_host(run: Run, directory: Path) -> None:
     jobs = _prepare_jobs(run, directory, downloads)
     with side_by_side(run, directory, site) as sides:
         for side in sides:
-            asyncio.run(_visit_during(partial(time.sleep, _WARM_UP_S), side.site_url, images))
+            _p99_ms_during(partial(time.sleep, _WARM_UP_S), side.site_url, images)
         for name, arguments in jobs.items():
             for side in sides:
                 # A real client would run on another machine, and take no CPU time from the servers.
@@ -46,10 +47,8 @@ def measure_busy_host(run: Run, directory: Path) -> None:
                 downloads.mkdir()
                 os.sync()
                 with run.watched():
-                    waits_s = asyncio.run(_visit_during(job, side.site_url, images))
+                    run.note(f"{side.name}-p99-{name}", _p99_ms_during(job, side.site_url, images))
                 shutil.rmtree(downloads)
-                if run.wants(key := f"{side.name}-p99-{name}"):
-                    run.note(key, 1000 * sorted(waits_s)[len(waits_s) * 99 // 100])
 
 
 def _prepare_jobs(run: Run, directory: Path, downloads: Path) -> dict[str, tuple[str, ...]]:
@@ -69,32 +68,14 @@ def _prepare_jobs(run: Run, directory: Path, downloads: Path) -> dict[str, tuple
     return jobs
 
 
-async def _visit_during(job: Callable[[], object], url: str, images: Sequence[Path]) -> list[float]:
-    """Run a job while each image has a visitor. Return the response times, from when each request was due."""
-    waits_s: list[float] = []
-    running = asyncio.create_task(asyncio.to_thread(job))
-
-    async def visit(number: int, image: Path) -> None:
-        request, content = get_request(f"{url}/{image.name}"), image.read_bytes()
-        async with connection(url) as (reader, writer):
-            due_at = time.monotonic() + _REQUEST_EVERY_S * number / len(images)
-            while True:
-                await asyncio.sleep(due_at - time.monotonic())
-                if running.done() and waits_s:
-                    return
-                async with asyncio.timeout(PATIENCE_S):
-                    writer.write(request)
-                    await read_head(reader)
-                    if await reader.readexactly(len(content)) != content:
-                        raise DriverFailed("wrong content")
-                waits_s.append(time.monotonic() - due_at)
-                due_at += _REQUEST_EVERY_S
-
-    try:
-        await asyncio.gather(running, *(visit(number, image) for number, image in enumerate(images)))
-    except (DriverFailed, OSError, EOFError) as error:
-        raise DriverFailed(f"a visitor of {url} failed during an S3 job: {error!r}") from error
-    return waits_s
+def _p99_ms_during(job: Callable[[], object], url: str, images: Sequence[Path]) -> float:
+    """Run a job while the visitors request the images, and return the p99 of their response times."""
+    requests = cycle([get(f"{url}/{image.name}", image.read_bytes()) for image in images])
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(job)
+        responses = send(url, requests, _VISITORS, every_s=_REQUEST_EVERY_S / _VISITORS, is_over=running.done)
+        running.result()
+    return p99_ms(responses)
 
 
 BUSY_HOST_STAGES: Final[Stages] = ((tuple(table.BUSY_HOST), measure_busy_host),)

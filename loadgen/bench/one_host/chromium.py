@@ -15,7 +15,7 @@ import psutil
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.servers import LOOPBACK, private_environment
 from loadgen.bench.peers import Missing, find
-from loadgen.bench.quiet import cpu_of
+from loadgen.bench.process_usage import family_cpu_s
 from patterns.zeromq import interrupts
 
 _FLAGS: Final = (
@@ -116,7 +116,7 @@ def _wait_until_idle(pid: int) -> None:
     """Wait until a process and its children use almost no CPU time, or for ten seconds at most."""
     before_s = 0.0
     for _ in range(_IDLE_SAMPLES_MAX):
-        used_s = sum(cpu_of([("browser", pid)]).values())
+        used_s = family_cpu_s([("browser", pid)])
         if used_s and abs(used_s - before_s) < _IDLE_CPU_S:
             return
         before_s = used_s

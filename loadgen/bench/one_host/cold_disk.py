@@ -1,6 +1,5 @@
 """Uploads to a slow disk, and reads of files that are not in memory: dws, and Caddy plus MinIO."""
 
-import asyncio
 import os
 import random
 import time
@@ -12,8 +11,7 @@ from typing import Final, NamedTuple
 
 from dws.protocol.limits import KIB, MIB
 from loadgen.bench import bucket, table
-from loadgen.bench.one_host.checked_requests import Request, time_requests
-from loadgen.bench.one_host.people import get_request
+from loadgen.bench.checked_requests import get, time_requests
 from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
 from loadgen.bench.one_host.side_by_side import Side, side_by_side
 from loadgen.bench.one_host.slow_disk import slow_disk
@@ -22,6 +20,7 @@ from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
 from loadgen.bench.stages import Stages
 
+DELAY_MS: Final = 5
 _PAGE_IMAGES: Final = 40
 _S3_CONNECTIONS: Final = 32
 _RANGE_CONNECTIONS: Final = 16
@@ -56,20 +55,17 @@ _THUMBNAILS: Final = Folder(2_000, 60_000, 600)
 _PHOTOS: Final = Folder(200, 700_000, 200)
 
 
-def measure_cold_jobs(delay_ms: int, run: Run, directory: Path) -> None:
-    run.say(f"a cold disk with {delay_ms} ms per access: a dws host, and Caddy plus MinIO")
-    with slow_disk(directory, delay_ms) as disk:
+def measure_cold_jobs(run: Run, directory: Path) -> None:
+    run.say(f"a cold disk with {DELAY_MS} ms per access: a dws host, and Caddy plus MinIO")
+    with slow_disk(directory, DELAY_MS) as disk:
         s5cmd = find("s5cmd", "conda-forge package s5cmd")
 
-        def keys_of(job: str, side: str) -> tuple[str, str]:
-            return f"{side}-{delay_ms}ms-{job}", f"{side}-{delay_ms}ms-{job}-mb"
-
         def is_wanted(job: str) -> bool:
-            return run.wants(*keys_of(job, "host"), *keys_of(job, "peers"))
+            return run.wants(f"host-cold-{job}", f"peers-cold-{job}")
 
         site, site_path = SITE.scaled(run), disk.path / "root" / "site"
         jobs: dict[str, _Job] = {}
-        if is_wanted("page"):
+        if is_wanted("page") or is_wanted("page-mb"):
             images = random.Random(1).sample(site.write(site_path), site.reads)
             jobs["page"] = partial(_load_pages, {image.name: image.read_bytes() for image in images})
         else:
@@ -88,10 +84,8 @@ def measure_cold_jobs(delay_ms: int, run: Run, directory: Path) -> None:
                     disk.evict()
                     with run.watched():
                         before_mb = disk.read_mb()
-                        figures = 1000 * job(side), disk.read_mb() - before_mb
-                    for key, figure in zip(keys_of(name, side.name), figures, strict=True):
-                        if run.wants(key):
-                            run.note(key, figure)
+                        run.note(f"{side.name}-cold-{name}", 1000 * job(side))
+                    run.note(f"{side.name}-cold-{name}-mb", disk.read_mb() - before_mb)
 
 
 def _upload(s5cmd: str, folder: Path, side: Side) -> float:
@@ -106,31 +100,28 @@ def _upload(s5cmd: str, folder: Path, side: Side) -> float:
 
 def _load_pages(images: dict[str, bytes], side: Side) -> float:
     """Return the median time of a page whose images are requested at once. No two pages share an image."""
-    requests = [Request(get_request(f"{side.site_url}/{name}"), body) for name, body in images.items()]
+    requests = [get(f"{side.site_url}/{name}", body) for name, body in images.items()]
     pages = [requests[start : start + _PAGE_IMAGES] for start in range(0, len(requests), _PAGE_IMAGES)]
-    return median(asyncio.run(time_requests(side.site_url, page, len(page))) for page in pages)
+    return median(time_requests(side.site_url, page, len(page)) for page in pages)
 
 
 def _read_objects(files: Sequence[Path], count: int, side: Side) -> float:
-    signer, chosen = side.bucket, random.Random(1).sample(files, count)
-    requests = [Request(_s3_head(signer, file), file.read_bytes()) for file in chosen]
-    return asyncio.run(time_requests(signer.url, requests, _S3_CONNECTIONS))
+    signer, chosen = side.store.bucket(), random.Random(1).sample(files, count)
+    requests = [
+        signer.request("GET", f"{it.parent.name}/{it.name}", expected=it.read_bytes()) for it in chosen
+    ]
+    return time_requests(signer.url, requests, _S3_CONNECTIONS)
 
 
 def _read_ranges(files: Sequence[Path], count: int, side: Side) -> float:
     """Read small ranges of one object, each from a different mebibyte."""
-    [path], signer, requests = files, side.bucket, []
+    [path], signer, requests = files, side.store.bucket(), []
     with path.open("rb") as file:
         for start in random.Random(1).sample(range(0, path.stat().st_size - _RANGE_BYTES, MIB), count):
-            head = _s3_head(signer, path, f"Range: bytes={start}-{start + _RANGE_BYTES - 1}")
-            requests.append(Request(head, os.pread(file.fileno(), _RANGE_BYTES, start)))
-    return asyncio.run(time_requests(signer.url, requests, _RANGE_CONNECTIONS))
+            key, headers = f"large/{path.name}", {"range": f"bytes={start}-{start + _RANGE_BYTES - 1}"}
+            content = os.pread(file.fileno(), _RANGE_BYTES, start)
+            requests.append(signer.request("GET", key, headers=headers, expected=content, status=206))
+    return time_requests(signer.url, requests, _RANGE_CONNECTIONS)
 
 
-def _s3_head(signer: bucket.Bucket, file: Path, *headers: str) -> bytes:
-    return "\r\n".join([*signer.head_of("GET", f"{file.parent.name}/{file.name}"), *headers, "", ""]).encode()
-
-
-COLD_JOB_STAGES: Final[Stages] = tuple(
-    (tuple(rows), partial(measure_cold_jobs, delay_ms)) for delay_ms, rows in table.COLD_JOB_ROWS.items()
-)
+COLD_JOB_STAGES: Final[Stages] = ((tuple(table.COLD_JOBS), measure_cold_jobs),)

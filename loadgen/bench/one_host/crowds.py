@@ -7,7 +7,6 @@ from typing import Final
 
 from dws.protocol.limits import MIB
 from loadgen.bench import table
-from loadgen.bench.driving import Measured
 from loadgen.bench.one_host import people
 from loadgen.bench.one_host.people import CrowdResult, Gallery, Viewers
 from loadgen.bench.one_host.side_by_side import Side, side_by_side
@@ -16,13 +15,6 @@ from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import Stages
 from patterns.zeromq import interrupts
-
-_VIEWING: Final = (
-    ("gallery", people.VIEWERS, Viewers.view_photos),
-    ("film", people.VIEWERS, Viewers.watch_film),
-    ("many", people.MANY_VIEWERS, Viewers.view_photos),
-)
-_UPLOADING: Final = (("phones", people.PHONES), ("thin", people.THIN_LINE))
 
 
 def measure_crowds(run: Run, directory: Path) -> None:
@@ -33,29 +25,24 @@ def measure_crowds(run: Run, directory: Path) -> None:
 
 
 async def _send_crowds(run: Run, sides: Sequence[Side], gallery: Gallery) -> None:
-    # Uploads take minutes and little CPU time, so both sides take them at once.
-    for name, crowd in _UPLOADING:
-        if run.wants(*table.SLOW_CROWD_ROWS[name]):
-            crowd = crowd.small() if run.sizes == SMALL else crowd
-            await asyncio.gather(
-                *(_measure(run, side, name, people.upload_photos(side.bucket, crowd)) for side in sides)
-            )
-    for name, crowd, view in _VIEWING:
-        if run.wants(*table.SLOW_CROWD_ROWS[name]):
-            crowd = crowd.small() if run.sizes == SMALL else crowd
-            for side in sides:
-                await _measure(run, side, name, view(Viewers(gallery, side.site_url), crowd))
+    phones, many = (it.small() if run.sizes == SMALL else it for it in (people.PHONES, people.MANY_VIEWERS))
+    if run.wants(*table.SLOW_CROWD_ROWS["phones"]):
+        # Uploads take long and little CPU time, so both sides take them at once.
+        await asyncio.gather(
+            *(_measure(run, it, "phones", people.upload_photos(it.store.bucket(), phones)) for it in sides)
+        )
+    if run.wants(*table.SLOW_CROWD_ROWS["many"]):
+        for side in sides:
+            await _measure(run, side, "many", Viewers(gallery, side.site_url).view_photos(many))
 
 
 async def _measure(run: Run, side: Side, name: str, crowd: Awaitable[CrowdResult]) -> None:
     with peak_family_memory(side.processes) as peak:
         failures, longest_wait_s = await crowd
     causes = ", ".join(f"{count} × {cause}" for cause, count in failures.most_common())
-    measured = Measured(bad=failures.total(), problem=causes)
     figures = {"failed": failures.total(), "wait": longest_wait_s, "memory": peak.total_bytes / MIB}
     for figure, value in figures.items():
-        if run.wants(key := f"{side.name}-{name}-{figure}"):
-            run.note(key, value, measured)
+        run.note(f"{side.name}-{name}-{figure}", value, failures.total(), causes)
 
 
 def measure_idle_memory(run: Run, directory: Path) -> None:
@@ -65,8 +52,7 @@ def measure_idle_memory(run: Run, directory: Path) -> None:
     with side_by_side(run, directory, site) as sides:
         interrupts.sleep(run.seconds)
         for side in sides:
-            if run.wants(key := f"{side.name}-idle"):
-                run.note(key, family_memory(side.processes).total() / MIB)
+            run.note(f"{side.name}-idle", family_memory(side.processes).total() / MIB)
 
 
 CROWD_STAGES: Final[Stages] = (

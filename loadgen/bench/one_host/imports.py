@@ -14,7 +14,7 @@ from loadgen.bench import table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.commands import measure_command, time_command
-from loadgen.bench.one_host.servers import ACCESS_KEY, DWS, DwsHost, MinIO, s3_environment
+from loadgen.bench.one_host.servers import DWS, DwsHost, MinIO, mc_alias, s3_environment
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
@@ -36,10 +36,6 @@ def _mc(*arguments: str) -> list[str]:
     return ["env", f"GOMAXPROCS={_MC_WORKERS}", "MC_REGION=us-east-1", program, "--quiet", *arguments]
 
 
-def _mc_alias(server: DwsHost | MinIO) -> str:
-    return server.s3_url.replace("//", f"//{ACCESS_KEY}:{server.secret_key}@")
-
-
 def _fill_source(run: Run, directory: Path, environment: Mapping[str, str]) -> dict[str, bytes]:
     """Upload random files to MinIO, and return their digests by their names in dws."""
     divisor = 50 if run.result.small else 1
@@ -59,18 +55,13 @@ def _fill_source(run: Run, directory: Path, environment: Mapping[str, str]) -> d
 
 def _import(run: Run, source: MinIO, environment: Mapping[str, str]) -> dict[str, float]:
     elapsed_s, memory_mb = measure_command(run, _IMPORT, environment)
-    downloads, sent_bytes = source.counter("total", "GetObject"), source.counter("traffic_sent_bytes")
+    downloads = source.counter("total", "GetObject")
     if not downloads:
         raise DriverFailed("MinIO's metrics show no downloads; the benchmark needs MinIO 2025 or later")
     again_s, _ = time_command(run, _IMPORT, environment)
     if repeated := source.counter("total", "GetObject") - downloads:
         raise DriverFailed(f"the import without changes downloaded {repeated:,.0f} objects")
-    return {
-        "import-time": elapsed_s,
-        "import-memory": memory_mb,
-        "import-again-time": again_s,
-        "import-again-sent": (source.counter("traffic_sent_bytes") - sent_bytes) / 1e6,
-    }
+    return {"import-time": elapsed_s, "import-memory": memory_mb, "import-again-time": again_s}
 
 
 def _mirror(run: Run, environment: Mapping[str, str]) -> dict[str, float]:
@@ -84,19 +75,19 @@ def _mirror(run: Run, environment: Mapping[str, str]) -> dict[str, float]:
 def measure_import(run: Run, directory: Path) -> None:
     run.say("a move from MinIO")
     with MinIO(run, directory / "minio") as source:
-        environment = s3_environment(source, directory) | {"MC_HOST_old": _mc_alias(source)}
+        environment = s3_environment(source, directory) | {"MC_HOST_old": mc_alias(source)}
         digests = _fill_source(run, directory / "files", environment)
         for side in in_turn(run, ["import", "mirror"]):
             if not run.wants(*(key for key in table.IMPORT if key.startswith(side))):
                 continue
             with DwsHost(run, directory / side) as host, host.client(_TIMEOUT_S) as client:
-                variables = environment | host.client_variables | {"MC_HOST_new": _mc_alias(host)}
+                variables = environment | host.client_variables | {"MC_HOST_new": mc_alias(host)}
                 figures = _mirror(run, variables) if side == "mirror" else _import(run, source, variables)
                 if {record.name: record.digest for record in client.list(f"/{_BUCKET}/")} != digests:
                     raise DriverFailed(f"{side}: the objects in dws differ from those in MinIO")
             shutil.rmtree(directory / side)
-            for key in filter(run.wants, figures):
-                run.note(key, figures[key])
+            for key, figure in figures.items():
+                run.note(key, figure)
 
 
 IMPORT_STAGES: Final[Stages] = ((tuple(table.IMPORT), measure_import),)

@@ -12,7 +12,7 @@ from dws.errors import DwsError
 from dws.protocol.limits import MIB
 from dws.runtime.cgroups import kills_in
 from loadgen.bench import table
-from loadgen.bench.driving import DriverFailed, Measured
+from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.servers import DwsHost
 from loadgen.bench.one_host.small_files import BUCKET, TIMEOUT_S, content, ordered_name, random_name, store
 from loadgen.bench.peers import Missing
@@ -23,7 +23,7 @@ from loadgen.drill.cgroups import limited_cgroup
 
 _LIMIT_BYTES: Final = 512 * MIB
 _NAMINGS: Final = {"ordered": ordered_name, "random": random_name}
-#: Progress and upload rates cover this many files, or a tenth of all files if that is less.
+#: Progress is reported after this many files, or a tenth of all files if that is less.
 _STEP_FILES: Final = 100_000
 _PROBE: Final = f"/{BUCKET}/probe"
 _EMPTY_RESTARTS: Final = 3
@@ -55,24 +55,21 @@ class _Trial:
             problems.append(str(error))
         if kills := kills_in(self._cgroup):
             problems.append(f"the kernel killed {kills} processes")
-        self._note("stored", self._stored, Measured(bad=len(problems), problem="; ".join(problems)))
+        self._note("stored", self._stored, len(problems), "; ".join(problems))
 
     def _fill(self) -> None:
         count, tenth = self._count, self._count // 10
         step = min(_STEP_FILES, tenth)
-        # Both are keyed by the number of files stored so far.
-        elapsed_s, memory_mib = {0: 0.0}, {}
+        memory_mib = {}  # by the number of files stored so far
         with self._host.client(TIMEOUT_S) as client:
-            for start, end in pairwise(sorted({*range(0, count, step), tenth, count - step, count})):
+            for start, end in pairwise(sorted({*range(0, count, step), tenth, count})):
                 step_s = store(client, self._naming, range(start, end))
-                self._stored, elapsed_s[end] = end, elapsed_s[start] + step_s
+                self._stored = end
                 memory_mib[end] = family_memory(self._host.processes).total() / MIB
                 self._run.say(
                     f"  {end:>10,} files: {(end - start) / step_s:,.0f} files/s,"
                     f" {memory_mib[end]:.0f} MiB private, {kills_in(self._cgroup)} kills"
                 )
-        self._note("first", step / elapsed_s[step])
-        self._note("last", step / (elapsed_s[count] - elapsed_s[count - step]))
         self._note("memory-tenth", memory_mib[tenth])
         self._note("memory-end", memory_mib[count])
         self._note("memory-added", memory_mib[count] - memory_mib[tenth])
@@ -93,9 +90,8 @@ class _Trial:
             if client.get_many(list(expected)) != expected:
                 raise DriverFailed("files are missing or differ after the restart")
 
-    def _note(self, row: str, value: float, measured: Measured | None = None) -> None:
-        if self._run.wants(key := f"{self._kind}-{row}"):
-            self._run.note(key, value, measured)
+    def _note(self, row: str, value: float, bad: int = 0, problem: str = "") -> None:
+        self._run.note(f"{self._kind}-{row}", value, bad, problem)
 
 
 def measure_many_files(kind: str, run: Run, directory: Path) -> None:

@@ -17,16 +17,15 @@ from statistics import median
 from typing import Final
 
 from loadgen.bench import table
+from loadgen.bench.checked_requests import get, send
 from loadgen.bench.comparison import in_turn, turn_count
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.chromium import Chromium, PageLoad
 from loadgen.bench.one_host.servers import LOOPBACK, Caddy, Certificate, DwsHost
-from loadgen.bench.response_checks import check_files
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import Stages
-from loadgen.bench.traffic import Browsers
 from loadgen.drill.relay import Relay
 
 _IMAGES: Final = 80
@@ -103,7 +102,7 @@ def _serve(run: Run, stack: ExitStack, kind: str, root: Path, certificate: Certi
     else:
         server = stack.enter_context(Caddy(run, directory, root, certificate, directives=_CADDY_CACHING))
     for site in _IMAGE_NAMES:
-        check_files(Browsers(f"{server.url}/{site}", [_PAGE]), _gallery(site))
+        send(server.url, [get(f"{server.url}/{site}{path}", body) for path, body in _gallery(site).items()])
     relay = stack.enter_context(Relay(round_trip_s=_ROUND_TRIP_S))
     _, port = relay.listen((LOOPBACK, 0), (LOOPBACK, server.port))
     return f"https://{LOOPBACK}:{port}"

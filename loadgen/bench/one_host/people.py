@@ -6,7 +6,7 @@ import os
 import socket
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 from dws.protocol.limits import KIB, MIB
 from loadgen.bench.bucket import Bucket
+from loadgen.bench.checked_requests import get
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.site_files import write_random_files
 from patterns.zeromq import interrupts
@@ -91,11 +92,6 @@ async def connection(
             writer.transport.abort()
 
 
-def get_request(url: str, offset: int = 0) -> bytes:
-    parts, ranges = urlsplit(url), [f"Range: bytes={offset}-"] if offset else []
-    return _head([f"GET {parts.path} HTTP/1.1", f"Host: {parts.netloc}", *ranges])
-
-
 async def read_head(reader: asyncio.StreamReader) -> str:
     """Return the head of a response. Raises DriverFailed unless its status is 200 or 206."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
@@ -107,7 +103,7 @@ async def read_head(reader: asyncio.StreamReader) -> str:
 @asynccontextmanager
 async def http1_download(url: str, offset: int) -> AsyncIterator[ReadBody]:
     async with connection(url) as (reader, writer):
-        writer.write(get_request(url, offset))
+        writer.write((get(url, range=f"bytes={offset}-") if offset else get(url)).message)
         await read_head(reader)
         yield reader.readexactly
 
@@ -152,7 +148,7 @@ async def _upload(bucket: Bucket, crowd: Crowd, number: int) -> float:
     piece, md5 = os.urandom(crowd.bytes_s), hashlib.md5(usedforsecurity=False)
     size_bytes = crowd.bytes_s * crowd.duration_s
     async with connection(bucket.url) as (reader, writer):
-        writer.write(_head(bucket.head_of("PUT", f"{size_bytes}/{number}.jpg", size_bytes)))
+        writer.write(bucket.head_of("PUT", f"{size_bytes}/{number}.jpg", size_bytes))
         # A refusal may arrive before the end of the body.
         response = asyncio.create_task(read_head(reader))
         try:
@@ -189,7 +185,3 @@ async def _run(crowd: Crowd, transfer: Callable[[int], Awaitable[float]]) -> Cro
         interrupts.check()
         await asyncio.wait(people, timeout=_INTERRUPT_CHECK_S)
     return CrowdResult(failures, max(person.result() for person in people))
-
-
-def _head(lines: Sequence[str]) -> bytes:
-    return "\r\n".join([*lines, "", ""]).encode()

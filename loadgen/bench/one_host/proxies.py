@@ -12,27 +12,23 @@ from statistics import median
 from typing import Final
 
 from dws.protocol.limits import MIB
-from dws.tenancy.records import Rule
 from loadgen.bench import table
+from loadgen.bench.checked_requests import get, head, send
 from loadgen.bench.comparison import CONNECTIONS, Sender, compare, in_turn, turn_count
 from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.http2 import parse_h2load
-from loadgen.bench.one_host.large_files import write_random
 from loadgen.bench.one_host.servers import LOOPBACK, Caddy, DwsHost, private_environment
-from loadgen.bench.peers import Asked, Nginx, Wrk, answers, find, output_of
-from loadgen.bench.process_usage import family_memory
-from loadgen.bench.quiet import cpu_of
-from loadgen.bench.response_checks import fetch
+from loadgen.bench.peers import Asked, Nginx, answers, find, h2load, output_of
+from loadgen.bench.process_usage import family_cpu_s, family_memory
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
+from loadgen.bench.site_files import write_random
 from loadgen.bench.stages import Stages
 from loadgen.bench.traffic import Traffic
 from patterns.zeromq import interrupts
 
 _DOMAINS: Final = [f"app{number}.test" for number in range(10)]
-_LOGIN_DOMAIN: Final = _DOMAINS[1]
 _REQUESTS: Final = 4_000
-_FORM_BYTES: Final = 400
+_FORM: Final = "a=1&" * 100
 _LARGE_BYTES: Final = 191 * MIB  # 200 MB
 #: At 1 Gbit/s, the large file takes this long, which covers one turn of the site's visitors.
 _PACED_S: Final = 1.6
@@ -42,23 +38,9 @@ _TIMEOUT_S: Final = 60.0
 _OUTAGE_LOAD_S: Final = 5
 
 _NGINX_HTTP: Final = "keepalive_requests 100000000; client_max_body_size 0; dav_methods PUT;"
-_NGINX_SERVER: Final = f"""
-    location ~ ^/(api|pool)/ {{ return 200 "$server_port {"x" * 2_000}"; }}
-    location /auth {{ add_header Remote-User ann; return 204; }}
-"""
+_NGINX_SERVER: Final = f'location ~ ^/(api|pool)/ {{ return 200 "$server_port {"x" * 2_000}"; }}'
 # By default Caddy keeps fewer idle connections, and asks its upstream for gzip.
 _CADDY_TRANSPORT: Final = "transport http {\nkeepalive_idle_conns_per_host 128\ncompression off\n}"
-_CADDY_PROXY: Final = """\
-reverse_proxy {upstream} {{
-        {transport}
-    }}
-    @login host {login}
-    forward_auth @login {upstream} {{
-        uri /auth
-        copy_headers Remote-User
-        {transport}
-    }}
-"""
 
 
 class _Upstream(Nginx):
@@ -86,16 +68,16 @@ class _Visitor:
         self.server = server
         self._directory = directory
         self._large = directory / "root" / "large"
-        self._h2load = [find("h2load", "Debian package nghttp2-client"), f"-n{_REQUESTS}", "-m16"]
         self._curl = [find("curl", "Debian package curl"), "-sSf", "--http2", "--cacert", str(certificate)]
         self._curl += ["-H", f"Host: {_DOMAINS[0]}", "-o", os.devnull]
 
-    def request(self, *flags: str, domain: str = _DOMAINS[0]) -> None:
-        """Send small requests over HTTP/2. Each has a new URL, so that no cached route applies."""
-        urls = self._directory / "urls"
+    def post(self) -> None:
+        """Send forms over HTTP/2. Each has a new URL, so that no cached route applies."""
+        urls, form = self._directory / "urls", self._directory / "form"
         lines = (f"{self.server.url}/api/{os.urandom(6).hex()}\n" for _ in range(_REQUESTS))
         urls.write_text("".join(lines), "utf-8")
-        parse_h2load(output_of([*self._h2load, "-H", f":authority: {domain}", "-i", str(urls), *flags]))
+        form.write_text(_FORM, "ascii")
+        h2load(f"-n{_REQUESTS}", "-m16", "-H", f":authority: {_DOMAINS[0]}", "-i", str(urls), "-d", str(form))
 
     def download(self, *, is_paced: bool = False) -> float:
         """Download the large file, and return the bytes per second."""
@@ -114,21 +96,21 @@ class _Visitor:
 
     def cpu_s(self, job: Callable[["_Visitor"], object]) -> float:
         """Return the CPU time of all of the server's processes for one job."""
-        before = cpu_of(self.server.processes)
+        before_s = family_cpu_s(self.server.processes)
         job(self)
-        if not (after := cpu_of(self.server.processes)):
-            raise DriverFailed(f"a process of the server at {self.server.url} exited during the measurement")
-        return sum(after.values()) - sum(before.values())
+        return family_cpu_s(self.server.processes) - before_s
 
     def failures(self, method: str, pool: Sequence[_Upstream]) -> int:
         """Return how many requests fail while one upstream of the pool stops and returns."""
-        size_bytes = _FORM_BYTES if method == "POST" else 0
-        head = [f"{method} /pool/ HTTP/1.1", f"Host: {_DOMAINS[0]}", f"Content-Length: {size_bytes}"]
+        body = _FORM if method == "POST" else ""
+        request = head(method, "/pool/", {"host": _DOMAINS[0], "content-length": str(len(body))}).decode()
+        sender = Sender(method, self.server.url, Traffic(([request + body],)), self._directory)
         with ThreadPoolExecutor(1) as thread:
             outage = thread.submit(pool[-1].stop_and_return)
-            load = Wrk(self._directory).send(self.server.url, [head], size_bytes, _OUTAGE_LOAD_S, CONNECTIONS)
+            load = sender.send(CONNECTIONS, seconds=_OUTAGE_LOAD_S)
             outage.result()
-        if len(used := set(_bodies(self.server.url, "/pool/", _DOMAINS[:1] * 100))) != len(pool):
+        used = {response.body for response in send(self.server.url, [get("/pool/", host=_DOMAINS[0])] * 100)}
+        if len(used) != len(pool):
             raise DriverFailed(f"{self.server.url} uses {len(used)} of {len(pool)} upstreams after an outage")
         return load.status + load.failed
 
@@ -140,28 +122,16 @@ class _SenderBesideDownload(Sender):
     """A sender of a site's traffic, during each of whose turns `visitor` downloads the large file."""
 
     def __init__(self, key: str, traffic: Traffic, visitor: _Visitor, directory: Path) -> None:
-        super().__init__(key, visitor.server.url, traffic, visitor.server.processes, directory)
+        super().__init__(key, visitor.server.url, traffic, directory)
         self.download_rates: list[float] = []
         self._visitor = visitor
 
-    def send(self, connections: int, count: int = 0) -> Asked:
+    def send(self, connections: int, count: int = 0, seconds: int = 1) -> Asked:
         with ThreadPoolExecutor(1) as thread:
             download = thread.submit(self._visitor.download, is_paced=True)
-            result = super().send(connections, count)
+            result = super().send(connections, count, seconds)
             self.download_rates.append(download.result())
         return result
-
-
-def _get(path: str, domain: str) -> str:
-    return f"GET {path} HTTP/1.1\r\nHost: {domain}\r\n\r\n"
-
-
-def _bodies(url: str, path: str, domains: Sequence[str]) -> list[bytes]:
-    """Request a path on each domain. Raises DriverFailed unless every status is 200."""
-    responses = fetch(url, [_get(path, domain) for domain in domains])
-    if wrong := {response.status for response in responses} - {200}:
-        raise DriverFailed(f"{url}{path} returned status {min(wrong)}, expected 200")
-    return [response.body for response in responses]
 
 
 def _add_proxies(host: DwsHost, pool: Sequence[_Upstream]) -> float:
@@ -171,54 +141,42 @@ def _add_proxies(host: DwsHost, pool: Sequence[_Upstream]) -> float:
         before_bytes = family_memory(host.processes).total()
         for domain in _DOMAINS:
             client.add_proxy(domain, [pool[0].url])
-        _bodies(host.url, "/api/", _DOMAINS)
+        send(host.url, [get("/api/", host=domain) for domain in _DOMAINS])
         added_bytes = family_memory(host.processes).total() - before_bytes
         client.add_proxy(f"{_DOMAINS[0]}/pool", [upstream.url for upstream in pool])
-        login = Rule(forward_auth=f"{pool[0].url}/auth", copy_headers=("Remote-User",))
-        client.set_domain(_LOGIN_DOMAIN, rules=[login])
     return added_bytes / MIB
 
 
 def _measure_site(run: Run, host: DwsHost, visitor: _Visitor, directory: Path) -> None:
-    """Measure the rate of a stored page alone, behind guards, and beside a proxied download."""
+    """Measure the rate of a stored page alone, and beside a proxied download."""
     with host.client(_TIMEOUT_S) as client:
         client.create_bucket("site", public=True)
-        client.put({"/site/photo.jpg": os.urandom(20_000)})
+        client.put({"/site/photo.jpg": (photo := os.urandom(20_000))})
         client.add_domain("site.test", to="/site")
-        client.add_domain("guarded.test", to="/site")
-        guards = Rule(allow=("10.0.0.0/8", "2001:db8::/32", LOOPBACK), rate_limit="1000000/s")
-        client.set_domain("guarded.test", rules=[guards], allow_public=True)
-    _bodies(host.url, "/photo.jpg", ["site.test"])
-    traffic = Traffic(([_get("/photo.jpg", "site.test")],))
-    alone = Sender("proxy-site-alone", host.url, traffic, host.processes, directory)
+    send(host.url, [request := get("/photo.jpg", photo, host="site.test")])
+    traffic = Traffic(([request.message.decode()],))
+    alone = Sender("proxy-site-alone", host.url, traffic, directory)
     beside = _SenderBesideDownload("proxy-site-beside", traffic, visitor, directory)
-    guarded_traffic = Traffic(([_get("/photo.jpg", "guarded.test")],))
-    guarded = Sender("proxy-site-guarded", host.url, guarded_traffic, host.processes, directory)
     alone.send(CONNECTIONS)
-    compare(run, [sender for sender in (alone, guarded, beside) if run.wants(sender.key)])
+    compare(run, [sender for sender in (alone, beside) if run.wants(sender.key)])
     if beside.download_rates:
         run.say(f"  those downloads ran at {median(beside.download_rates) / 1e6:.0f} MB/s")
 
 
 def measure_proxies(run: Run, directory: Path) -> None:
     run.say("a dws host and Caddy pass requests to nginx")
-    root, form = directory / "root", directory / "form"
+    root = directory / "root"
     root.mkdir()
-    form.write_bytes(b"a=1&" * (_FORM_BYTES // 4))
     write_random(root / "large", 16 * MIB if run.result.small else _LARGE_BYTES)
     certificate = self_signed(directory / "server", LOOPBACK)
     jobs: dict[str, Callable[[_Visitor], object]] = {
-        "gets": _Visitor.request, "posts": lambda visitor: visitor.request("-d", str(form)),
-        "logins": lambda visitor: visitor.request(domain=_LOGIN_DOMAIN),
-        "down": _Visitor.download, "up": _Visitor.upload,
+        "posts": _Visitor.post, "down": _Visitor.download, "up": _Visitor.upload,
     }  # fmt: skip
     samples: dict[str, list[float]] = defaultdict(list)
     with ExitStack() as stack:
         pool = [stack.enter_context(_Upstream(directory / f"nginx-{number}", root)) for number in range(3)]
         run.result.versions["nginx"] = pool[0].version
-        directives = _CADDY_PROXY.format(
-            upstream=pool[0].url, transport=_CADDY_TRANSPORT, login=_LOGIN_DOMAIN
-        )
+        directives = f"reverse_proxy {pool[0].url} {{\n{_CADDY_TRANSPORT}\n}}"
         caddy = Caddy(run, directory / "caddy", root, certificate, directives=directives, one_thread=True)
         stack.enter_context(caddy)
         host = stack.enter_context(DwsHost(run, directory / "host", certificate))
@@ -235,7 +193,7 @@ def measure_proxies(run: Run, directory: Path) -> None:
             for method in ("GET", "POST"):
                 if run.wants(key := f"proxy-failed-{method.lower()}"):
                     samples[key].append(visitors["host"].failures(method, pool))
-        if run.wants("proxy-site-alone", "proxy-site-guarded", "proxy-site-beside"):
+        if run.wants("proxy-site-alone", "proxy-site-beside"):
             _measure_site(run, host, visitors["host"], directory)
     for key in filter(run.wants, samples):
         run.note(key, median(samples[key]))

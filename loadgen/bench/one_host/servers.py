@@ -1,4 +1,4 @@
-"""A dws host, Caddy and MinIO as child processes, which use only loopback ports and their own directories."""
+"""A dws host, Caddy, MinIO and Garage as child processes, each with loopback ports and its own directory."""
 
 import os
 import random
@@ -16,8 +16,9 @@ import dws
 from dws.auth.keys import admin_key
 from dws.errors import DwsError
 from dws.runtime.processes import node_environment, tls_flags
-from loadgen.bench.comparison import Processes
+from loadgen.bench.bucket import NAME, Bucket
 from loadgen.bench.peers import Child, Missing, answers, find, free_port, output_of
+from loadgen.bench.process_usage import Nodes
 from loadgen.bench.run import Run
 from loadgen.drill.agent_process import AgentProcess, await_started
 
@@ -52,10 +53,26 @@ _CADDYFILE: Final = """\
     root * "{root}"
     {directives}
     file_server {{
-        precompressed br
         disable_canonical_uris
     }}
 }}
+"""
+# Garage syncs nothing by default. Its manual recommends larger blocks for large files on a fast network, but
+# it reads a whole block for each range. Compression would be wasted on random content.
+_GARAGE_CONFIG: Final = """\
+metadata_dir = "{directory}/meta"
+data_dir = "{directory}/data"
+db_engine = "lmdb"
+metadata_fsync = true
+data_fsync = true
+compression_level = "none"
+replication_factor = 1
+rpc_bind_addr = "{rpc_address}"
+rpc_public_addr = "{rpc_address}"
+rpc_secret = "{rpc_secret}"
+[s3_api]
+s3_region = "us-east-1"
+api_bind_addr = "{s3_address}"
 """
 
 
@@ -69,20 +86,35 @@ class S3Server(Protocol):
     def secret_key(self) -> str: ...
 
 
-class DwsHost(Child):
-    """`dws host run` with keys, a public `/` without history, and one web server and therefore one copy.
+class Store(Child):
+    """A server with an S3 port."""
 
-    With a certificate, the host serves HTTPS. With `source`, it runs the dws release in that directory.
-    With `cgroup`, it runs in that cgroup.
+    access_key = ACCESS_KEY
+    s3_url: str
+    secret_key: str
+
+    def bucket(self, name: str = NAME) -> Bucket:
+        return Bucket(self.s3_url, self.access_key, self.secret_key, name)
+
+    @property
+    def processes(self) -> Nodes:
+        return [("server", self._processes[0].pid)]
+
+
+class DwsHost(Store):
+    """`dws host run` with keys, and one web server and therefore one copy.
+
+    With a certificate, the host serves HTTPS. With `cgroup`, it runs in that cgroup. Its `/` is public and
+    has no history, unless `is_private` restores those defaults.
     """
 
     def __init__(
         self, run: Run, directory: Path, certificate: Certificate | None = None, *,
-        source: Path | None = None, cgroup: Path | None = None,
+        cgroup: Path | None = None, is_private: bool = False,
     ) -> None:  # fmt: skip
         super().__init__()
         run.result.versions["dws"] = dws.__version__
-        self._environment = node_environment() | ({"PYTHONPATH": str(source.resolve())} if source else {})
+        self._environment = node_environment()
         first_port = _free_port_range(_HOST_PORTS + 2)
         self.port = first_port + _HOST_PORTS
         scheme = "https" if certificate else "http"
@@ -92,6 +124,7 @@ class DwsHost(Child):
         flags = ["--port", str(first_port), "--http-bind", LOOPBACK, "--http-port", str(self.port)]
         flags += ["--s3-port", str(self.port + 1), *(tls_flags(*certificate) if certificate else ())]
         variables = self._environment | {"DWS_ROOT_USER": ACCESS_KEY, "DWS_ROOT_PASSWORD": self.secret_key}
+        variables["DWS_PRIVATE_BY_DEFAULT"] = str(is_private).lower()
         log = directory.with_suffix(".log")
         self._agent = AgentProcess(directory, log, flags, variables, [cgroup] if cgroup else [])
         self._data = self._agent.directory
@@ -116,7 +149,7 @@ class DwsHost(Child):
         self._start()
 
     @property
-    def processes(self) -> Processes:
+    def processes(self) -> Nodes:
         """The agent. Its nodes are its children, so their CPU time is counted with its own."""
         assert self._agent.pid is not None
         return [("dws host", self._agent.pid)]
@@ -130,14 +163,14 @@ class DwsHost(Child):
     def client(self, timeout_s: float) -> dws.Client:
         return dws.connect(self._data.balancers_url, key=admin_key(self._data.keys), timeout_s=timeout_s)
 
-    def deploy(self, site: Path) -> None:
+    def deploy(self, site: Path, *flags: str) -> None:
         """Publish a directory as a release, in a folder with the directory's name."""
         command = [*DWS, "deploy", str(site), "--to", f"/{site.name}", "--keys", str(self._data.keys)]
-        output_of([*command, "--balancer", self._data.balancers_url], self._environment)
+        output_of([*command, *flags, "--balancer", self._data.balancers_url], self._environment)
 
 
 class Caddy(Child):
-    """Caddy's file server, without an access log. It prefers the `.br` sibling of a file.
+    """Caddy's file server, without an access log.
 
     Args:
         certificate: The certificate for HTTPS, or None for plain HTTP.
@@ -176,11 +209,11 @@ class Caddy(Child):
         self._await(lambda: b"serving initial configuration" in log.read_bytes(), log)
 
     @property
-    def processes(self) -> Processes:
+    def processes(self) -> Nodes:
         return [("caddy", self._processes[0].pid)]
 
 
-class MinIO(Child):
+class MinIO(Store):
     """MinIO on one directory, without its console and its check for updates."""
 
     def __init__(self, run: Run, directory: Path) -> None:
@@ -200,10 +233,6 @@ class MinIO(Child):
         self._run(command, log, self._directory, self._environment)
         self._await(lambda: answers(f"{self.s3_url}/minio/health/cluster", 200), log)
 
-    @property
-    def processes(self) -> Processes:
-        return [("minio", self._processes[0].pid)]
-
     def counter(self, name: str, operation: str = "") -> float:
         """Return a metric of the S3 requests so far, such as `total`, for one operation or for all."""
         with closing(HTTPConnection(self._address, timeout=_METRICS_TIMEOUT_S)) as connection:
@@ -211,6 +240,41 @@ class MinIO(Child):
             metrics = connection.getresponse().read().decode()
         samples = re.findall(rf"^minio_api_requests_{name}\{{(.*)\}} (\S+)$", metrics, re.MULTILINE)
         return sum(float(value) for labels, value in samples if not operation or f'"{operation}"' in labels)
+
+
+class Garage(Store):
+    """One Garage node that syncs its data and its metadata, and logs no requests."""
+
+    access_key = "GK" + "0" * 24
+
+    def __init__(self, run: Run, directory: Path) -> None:
+        super().__init__()
+        self._config_file = directory / "garage.toml"
+        self._command = find("garage", "conda-forge package garage"), "--config", str(self._config_file)
+        self._directory = directory
+        self._environment = private_environment(directory) | {"RUST_LOG": "warn"}
+        self.s3_url = f"http://{LOOPBACK}:{free_port()}"
+        self.secret_key = secrets.token_hex(32)
+        run.result.versions["Garage"] = self._manage("--version").split()[1]
+
+    def _start(self) -> None:
+        self._directory.mkdir()
+        config = _GARAGE_CONFIG.format(
+            directory=self._directory, rpc_address=f"{LOOPBACK}:{free_port()}",
+            rpc_secret=secrets.token_hex(32), s3_address=self.s3_url.removeprefix("http://"),
+        )  # fmt: skip
+        self._config_file.write_text(config, "utf-8")
+        log = self._directory / "garage.log"
+        self._run([*self._command, "server"], log, self._directory, self._environment)
+        self._await(lambda: answers(self.s3_url), log)
+        node = self._manage("node id --quiet").partition("@")[0]
+        self._manage(f"layout assign --zone local --capacity 1T {node}")
+        self._manage("layout apply --version 1")
+        self._manage(f"key import --yes {self.access_key} {self.secret_key}")
+        self._manage(f"key allow --create-bucket {self.access_key}")
+
+    def _manage(self, arguments: str) -> str:
+        return output_of([*self._command, *arguments.split()], self._environment)
 
 
 def private_environment(home: Path) -> dict[str, str]:
@@ -238,6 +302,10 @@ def s3_environment(server: S3Server, home: Path) -> dict[str, str]:
         "AWS_REGION": "us-east-1",
         "AWS_EC2_METADATA_DISABLED": "true",
     }
+
+
+def mc_alias(server: S3Server) -> str:
+    return server.s3_url.replace("//", f"//{ACCESS_KEY}:{server.secret_key}@")
 
 
 def s5cmd_command(program: str, server: S3Server) -> list[str]:

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from loadgen.bench.bucket import Bucket
-from loadgen.bench.comparison import Processes, in_turn
-from loadgen.bench.one_host.servers import ACCESS_KEY, Caddy, DwsHost, MinIO
+from loadgen.bench.comparison import in_turn
+from loadgen.bench.one_host.servers import Caddy, DwsHost, MinIO
+from loadgen.bench.process_usage import Nodes
 from loadgen.bench.run import Run
 
 
@@ -18,11 +18,7 @@ class Side(NamedTuple):
     name: str
     site_url: str
     store: DwsHost | MinIO
-    processes: Processes
-
-    @property
-    def bucket(self) -> Bucket:
-        return Bucket(self.store.s3_url, ACCESS_KEY, self.store.secret_key)
+    processes: Nodes
 
 
 @contextmanager
@@ -39,6 +35,6 @@ def side_by_side(run: Run, directory: Path, site: Path) -> Iterator[Sequence[Sid
             Side("peers", f"{caddy.url}/{site.name}", minio, [*caddy.processes, *minio.processes]),
         ]
         for side in sides:
-            side.bucket.ask("PUT", "")
+            side.store.bucket().ask("PUT", "")
         os.sync()
         yield in_turn(run, sides)

@@ -112,19 +112,12 @@ class Cluster(Child, ABC):
 
 
 class DwsCluster(Cluster):
-    """Three voting hosts with the defaults: two copies, and encryption between the hosts.
-
-    `source` is the source tree of the release to run, if it is not this one.
-    """
-
-    def __init__(self, run: Run, lan: Lan, directory: Path, source: Path | None = None) -> None:
-        super().__init__(run, lan, directory)
-        self._variables = {"PYTHONPATH": str(source)} if source else {}
+    """Three voting hosts with the defaults: two copies, and encryption between the hosts."""
 
     def _start(self) -> None:
         find("etcd", "Debian package etcd-server")
         self._versions["dws"] = dws.__version__
-        environment = node_environment() | self._variables | {
+        environment = node_environment() | {
             "DWS_HOSTS": ",".join(map(address, HOSTS)),
             "DWS_CLUSTER_SECRET": secrets.token_hex(32),
             "DWS_ROOT_USER": ACCESS_KEY,

@@ -7,9 +7,7 @@ from typing import Final
 
 import psutil
 
-import dws
 from loadgen.bench import table
-from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.peers import Missing
 from loadgen.bench.run import Run
@@ -58,18 +56,12 @@ def _measure(run: Run, cluster: Cluster) -> dict[str, float]:
 
 def measure_idle_hosts(run: Run, directory: Path) -> None:
     run.say("three idle hosts in network namespaces, and the loss of the leader's host")
-    sources = [("hosts", Path(dws.__file__).resolve().parents[1])]
-    sources += [("baseline", run.baseline.resolve())] if run.baseline else []
-    for side, source in in_turn(run, sources):
-        if not any(key.startswith(f"{side}-idle-") for key in run.keys):
-            continue
-        try:
-            with closing(Lan()) as lan, DwsCluster(run, lan, directory / side, source) as cluster:
-                for row, value in _measure(run, cluster).items():
-                    if run.wants(key := f"{side}-{row}"):
-                        run.note(key, value)
-        except NotPossible as error:
-            raise Missing(str(error)) from error
+    try:
+        with closing(Lan()) as lan, DwsCluster(run, lan, directory / "dws") as cluster:
+            for row, value in _measure(run, cluster).items():
+                run.note(f"hosts-{row}", value)
+    except NotPossible as error:
+        raise Missing(str(error)) from error
 
 
 IDLE_HOST_STAGES: Final[Stages] = ((tuple(table.IDLE_HOSTS), measure_idle_hosts),)

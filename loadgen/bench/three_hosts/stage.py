@@ -14,7 +14,6 @@ from loadgen.bench import bucket, table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.commands import time_command
-from loadgen.bench.one_host.large_files import write_random
 from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
 from loadgen.bench.peers import Missing, find
 from loadgen.bench.process_usage import family_memory, peak_family_memory
@@ -96,8 +95,7 @@ def measure_three_hosts(run: Run, directory: Path) -> None:
     s5cmd = find("s5cmd", "conda-forge package s5cmd")
     write_random_files(directory / "warm-up", _WORKERS, run.sizes.page_bytes)
     write_random_files(directory / "small", run.sizes.pages // 5, run.sizes.page_bytes)
-    (directory / "large").mkdir()
-    write_random(directory / "large" / "large.bin", run.sizes.large_bytes // 2)
+    write_random_files(directory / "large", 1, run.sizes.large_bytes // 2, ".bin")
     kinds: list[tuple[str, type[Cluster]]] = [("dws", DwsCluster), ("minio", MinIOCluster)]
     for side, kind in in_turn(run, kinds):
         if not any(key.startswith(f"{side}3-") for key in run.keys):
@@ -106,8 +104,7 @@ def measure_three_hosts(run: Run, directory: Path) -> None:
             with closing(Lan()) as lan, kind(run, lan, directory / side) as cluster:
                 transfers = _Transfers(run, cluster, s5cmd, directory)
                 for row, value in chain(transfers.measure(), _measure_loss(run, cluster)):
-                    if run.wants(key := f"{side}3-{row}"):
-                        run.note(key, value)
+                    run.note(f"{side}3-{row}", value)
         except NotPossible as error:
             raise Missing(str(error)) from error
 

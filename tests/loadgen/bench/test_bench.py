@@ -9,6 +9,7 @@ from loadgen.bench.figures import (
     UNKNOWN,
     Goal,
     Machine,
+    Mean,
     Result,
     Series,
     conclude,
@@ -19,7 +20,7 @@ from loadgen.bench.figures import (
     typical,
 )
 from loadgen.bench.html import to_html
-from loadgen.bench.text import cpu_rows, to_text
+from loadgen.bench.text import to_text
 
 GOAL = Goal("ours", "theirs", 0.8, "ours against theirs")
 
@@ -166,10 +167,22 @@ def test_html_escapes_and_has_a_bar_for_each_ratio() -> None:
     assert "<b>✓</b>ours against theirs" in made, "the verdict has its sign once"
 
 
-def test_cpu_table_shows_the_median_of_each_process() -> None:
-    one = series("ours", 1, 2, 3)
-    one.cpu = {"balancer": [10.0, 30.0, 20.0], "client": [1.0]}
-    assert cpu_rows(result(one)) == [
-        ("", "balancer", "client", "total"),
-        ("the ours server", "20.0", "1.0", "21.0"),
+JOBS = [Goal(job, "theirs", 1.2, f"job {job}", at_most=True) for job in "ab"]
+MEAN = Mean("jobs", JOBS, 0.6, 1.2)
+
+
+def test_mean_reports_the_geometric_mean_and_the_worst_job() -> None:
+    told = result(series("a", 12.5), series("b", 200), series("theirs", 100))
+    conclude(told, JOBS, [MEAN])
+    assert [(one.title, one.ratio, one.mark) for one in told.outcomes[2:]] == [
+        ("2 jobs: geometric mean", pytest.approx(0.5), MET),
+        ("2 jobs: worst (job b)", 2, MISSED),
     ]
+
+
+def test_mean_is_unknown_if_a_job_failed_and_absent_if_a_job_was_not_chosen() -> None:
+    told = result(series("a", 10), series("b"), series("theirs", 100))
+    conclude(told, JOBS, [MEAN])
+    assert [one.mark for one in told.outcomes] == [MET, UNKNOWN, UNKNOWN]
+    conclude(told, JOBS[:1], [MEAN])
+    assert [one.title for one in told.outcomes] == ["job a"]

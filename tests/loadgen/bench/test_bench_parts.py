@@ -11,9 +11,11 @@ import pytest
 
 from loadgen.bench import callers, stages, table
 from loadgen.bench.bench import ALL_STAGES
+from loadgen.bench.driving import DriverFailed
 from loadgen.bench.figures import Machine, Result
 from loadgen.bench.peers import Missing, parse_benchmark
-from loadgen.bench.quiet import Looks, _Seen, cpu_of, descendants, others
+from loadgen.bench.process_usage import family_cpu_s
+from loadgen.bench.quiet import Looks, _Seen, descendants, others
 from loadgen.bench.run import SMALL, Run
 from loadgen.cli import main
 
@@ -138,7 +140,6 @@ def test_a_missing_peer_is_named_and_the_others_are_measured(
         (["--only", "lookup-2"], "--only lookup-2: unknown key or group; see `bench --help`"),
         (["--rounds", "0"], "--rounds"),
         (["--seconds", "0"], "--seconds"),
-        (["--only", "bulk", "--baseline", "/"], "a directory that contains dws/"),
         (["--data", "/no/such/place"], "/no/such/place"),
     ],
 )
@@ -160,10 +161,11 @@ def test_bench_help_lists_keys_exit_codes_and_examples(capsys: pytest.CaptureFix
     assert "tasks-read" in said and "unreliable results" in said and "Examples" in said
 
 
-def test_cpu_time_is_summed_over_processes_with_the_same_name() -> None:
-    own, gone = os.getpid(), subprocess.Popen([sys.executable, "-c", ""])
-    gone.wait()
-    alone = cpu_of([("us", own)])["us"]
-    both = cpu_of([("us", own), ("us", own), ("it", gone.pid), ("it", own)])
-    assert both["us"] >= 2 * alone > 0
-    assert "it" not in both, "a part of it is not told for the whole"
+def test_cpu_time_includes_ended_children_and_fails_if_the_server_has_exited() -> None:
+    own, before_s = [("us", os.getpid())], time.process_time()
+    assert family_cpu_s(own) >= before_s
+    it = subprocess.Popen([sys.executable, "-c", "import time\nwhile time.process_time() < 0.05: pass"])
+    it.wait()
+    assert family_cpu_s(own) >= before_s + 0.03
+    with pytest.raises(DriverFailed, match="exited during the measurement"):
+        family_cpu_s([("gone", it.pid)])

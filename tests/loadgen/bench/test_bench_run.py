@@ -52,7 +52,6 @@ def test_small_run_measures_all_selected_keys_and_is_marked_unreliable(tmp_path:
     assert all(
         len(one["rates"]) == 1 and one["rates"][0] > 0 and not one["bad"] for one in by_key.values()
     ), by_key
-    assert {"balancer", "web servers", "client"} <= by_key["tasks-read"]["cpu"].keys()
     assert not result["believed"] and all(one["ratio"] is None for one in result["outcomes"])
     assert {path.name for path in tmp_path.iterdir()} == {"bench.json", "bench.html"}
 
@@ -78,7 +77,7 @@ def test_interrupted_run_is_reported_and_leaves_no_processes_or_files(tmp_path: 
 
 def test_a_missing_program_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with running(*small(tmp_path, "--only", "large-files")) as process:
+    with running(*small(tmp_path, "--only", "everyday-commands")) as process:
         out, _ = process.communicate(timeout=60)
     assert process.returncode == 4
     assert "! missing: s5cmd (conda-forge package s5cmd)" in out

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from loadgen.bench import table
+from loadgen.bench import peers, table
 from loadgen.bench.bench import ALL_STAGES
+from loadgen.bench.checked_requests import get, send
 from loadgen.bench.driving import DriverFailed
+from loadgen.bench.everyday.trial import Trial
 from loadgen.bench.figures import MET, MISSED, Machine, Result, Series, judge
-from loadgen.bench.one_host import http2
-from loadgen.bench.one_host.checked_requests import Request, time_requests
 from loadgen.bench.one_host.chromium import PageLoad
 from loadgen.bench.one_host.cold_visitors import check_scrub_ran
 from loadgen.bench.one_host.page_loads import check_page_load
-from loadgen.bench.one_host.people import Crowd, CrowdResult, Gallery, Viewers, get_request
+from loadgen.bench.one_host.people import Crowd, CrowdResult, Gallery, Viewers
 from loadgen.bench.one_host.slow_disk import slow_disk
 from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import write_files
@@ -47,15 +47,18 @@ def measure(directory: Path, *only: str) -> Result:
     keys = table.chosen(only)
     result = Result(Machine(2, "", "", 0.0), 1, 0, {}, [table.series_of(key) for key in keys], small=True)
     write_files(directory / "site", {"/index.html": b"<p>Hello</p>" * 200, "/a b.png": bytes(range(256))})
-    baseline = Path(__file__).parents[4]
-    measure_round(Run(result, keys, directory, SMALL, print, directory / "site", baseline), ALL_STAGES)
+    measure_round(Run(result, keys, directory, SMALL, print, directory / "site"), ALL_STAGES)
     return result
 
 
-@pytest.mark.parametrize(("duration", "rate"), [("250.00ms", 3_200), ("2.00s", 400), ("800us", 1_000_000)])
-def test_h2load_output_gives_the_rate_and_the_body_bytes(duration: str, rate: int) -> None:
-    result = http2.parse_h2load(H2LOAD_OUTPUT.replace("250.00ms", duration))
-    assert (result.requests_per_s, result.bytes) == (rate, 1_600_000)
+def test_everyday_data_depends_on_the_seed_and_not_on_the_server(tmp_path: Path) -> None:
+    def data(seed: int, side: str) -> tuple[str, bytes, bytes]:
+        run = Run(Result(Machine(2, "", "", 0.0), 1, 0, {}, [], seed=seed), [], tmp_path, SMALL, print)
+        trial = Trial(run, side, [], is_warm_up=False)
+        return trial.name, trial.blob(100), trial.text(100)
+
+    assert data(1, "host") == data(1, "minio")
+    assert set(data(1, "host")).isdisjoint(data(2, "host"))
 
 
 @pytest.mark.parametrize(
@@ -64,12 +67,18 @@ def test_h2load_output_gives_the_rate_and_the_body_bytes(duration: str, rate: in
         ("protocol: h2", "protocol: http/1.1", "could not negotiate HTTP/2"),
         ("800 2xx, 0 3xx", "799 2xx, 1 3xx", "only 799 of"),
         ("800 succeeded", "700 succeeded", "only 700 of"),
-        ("finished in", "", "no summary"),
+        ("status codes: 800 2xx", "", "no summary"),
     ],
 )
-def test_h2load_run_with_wrong_responses_is_refused(right: str, wrong: str, message: str) -> None:
+def test_h2load_run_with_wrong_responses_is_refused(
+    right: str, wrong: str, message: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outputs = iter([H2LOAD_OUTPUT, H2LOAD_OUTPUT.replace(right, wrong)])
+    monkeypatch.setattr(peers, "find", lambda name, package: name)
+    monkeypatch.setattr(peers, "output_of", lambda command: next(outputs))
+    assert peers.h2load() == 1_600_000
     with pytest.raises(DriverFailed, match=message):
-        http2.parse_h2load(H2LOAD_OUTPUT.replace(right, wrong))
+        peers.h2load()
 
 
 @pytest.mark.parametrize(
@@ -124,11 +133,19 @@ def test_crowd_counts_wrong_responses_as_failures(response: bytes, cause: str, t
     assert asyncio.run(view()).failures == {cause: 3}
 
 
-@pytest.mark.parametrize(("response", "cause"), WRONG_RESPONSES)
+@pytest.mark.parametrize(
+    ("response", "cause"),
+    [
+        (b"HTTP/1.1 503 Busy\r\n\r\nthe photo", "status 503"),
+        (b"HTTP/1.1 200 OK\r\n\r\n<Error>", "<Error>"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nthe", "closed before the end"),
+        (b"HTTP/1.1 200 OK\r\n\r\nanother photo", "wrong content"),
+    ],
+)
 def test_timed_requests_refuse_wrong_responses(response: bytes, cause: str) -> None:
     async def request() -> None:
         async with responding_with(response) as url:
-            await time_requests(url, [Request(get_request(f"{url}/a.jpg"), b"the photo")], 1)
+            await asyncio.to_thread(send, url, [get(f"{url}/a.jpg", b"the photo")])
 
     with pytest.raises(DriverFailed, match=cause):
         asyncio.run(request())
@@ -144,9 +161,9 @@ def test_visits_without_a_running_scrub_are_refused(parts: int, rounds: int, mes
 
 def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert measure(tmp_path, "page-loads", "caddy-h2", "large-files", "cold-disk").missing == [
+    assert measure(tmp_path, "page-loads", "garage-get-100m", "host-deploy", "cold-disk").missing == [
         "chromium (Debian package chromium)",
-        "caddy (Debian package caddy)",
+        "garage (conda-forge package garage)",
         "s5cmd (conda-forge package s5cmd)",
         "nbdkit (Debian package nbdkit)",
     ]
@@ -156,30 +173,30 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize(
     ("group", "programs"),
     [
-        ("http2", ["h2load", "caddy"]),
-        ("large-files", ["s5cmd", "minio"]),
+        ("everyday-versions", ["minio"]),
+        pytest.param(
+            "everyday", ["minio", "garage", "mc", "s5cmd", "rclone", "caddy", "nginx", "h2load"],
+            marks=pytest.mark.release,
+        ),
         pytest.param("host-tail", ["wrk"], marks=pytest.mark.release),
         pytest.param("nginx-tail", ["wrk", "nginx"], marks=pytest.mark.release),
         pytest.param("reads", ["weed"], marks=pytest.mark.release),
-        ("crowd-film", ["caddy", "minio"]),
+        ("crowd-phones", ["caddy", "minio"]),
         pytest.param("laptop", ["aws", "mc"], marks=pytest.mark.release),
         pytest.param("import", ["minio", "mc", "time"], marks=pytest.mark.release),
         pytest.param("proxies", ["caddy", "nginx", "h2load", "curl", "wrk"], marks=pytest.mark.release),
         pytest.param("bulk", ["time"], marks=pytest.mark.release),
         pytest.param("backup", ["minio", "restic", "time"], marks=pytest.mark.release),
-        pytest.param("cold-1ms", ["s5cmd", "caddy", "minio"], marks=[pytest.mark.release, needs_slow_disk]),
+        pytest.param("cold-disk", ["s5cmd", "caddy", "minio"], marks=[pytest.mark.release, needs_slow_disk]),
         *(
             pytest.param(group, ["s5cmd", "caddy", "minio"], marks=pytest.mark.release)
-            for group in ("crowds", "photos", "idle", "busy-host")
+            for group in ("crowds", "idle", "busy-host")
         ),
     ],
 )
-def test_real_servers_give_a_figure_for_each_row(
-    group: str, programs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_real_servers_give_a_figure_for_each_row(group: str, programs: list[str], tmp_path: Path) -> None:
     if not all(map(shutil.which, programs)):
         pytest.skip(f"needs {' and '.join(programs)}")
-    monkeypatch.setattr(http2, "_TURN_REQUESTS", 80)
     result = measure(tmp_path, group)
     assert result.missing == []
     assert all(len(series.rates) == 1 and not series.bad for series in result.series)
