@@ -62,7 +62,7 @@ async def earlier_run(client: ClientCalls, change: BulkChange) -> BulkChange | N
 async def _read(client: ClientCalls) -> _Records:
     """Return the records, without the owners that have expired."""
     pages, records = await client.internal.records(BULK_CHANGES), {}
-    now = await _balancer_time(client) if pages else 0.0
+    now = await balancer_time(client) if pages else 0.0
     for page in pages:
         with suppress(msgspec.DecodeError):  # A stray page must not prevent all changes.
             change = msgspec.json.decode(page.extra.get(EXTRA_KEY, ""), type=BulkChange)
@@ -73,7 +73,7 @@ async def _read(client: ClientCalls) -> _Records:
     return records
 
 
-async def _balancer_time(client: ClientCalls) -> float:
+async def balancer_time(client: ClientCalls) -> float:
     return (await versions_of(client, Versions(BULK_CHANGES, View.ALL, 1)).next()).now
 
 
@@ -159,7 +159,7 @@ class Claim:
 
     async def _store(self, owned_s: float, condition: int) -> int:
         page, status = self._change.page, await self._client.status()
-        now = await _balancer_time(self._client)
+        now = await balancer_time(self._client)
         self._change = replace(self._change, started_at=self._change.started_at or now)
         text = msgspec.json.encode(replace(self._change, owned_until=owned_s and now + owned_s)).decode()
         usable = sum(it.state == ALIVE and not it.draining for it in status.servers)

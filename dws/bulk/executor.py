@@ -13,8 +13,9 @@ from itertools import chain, islice
 from typing import Final
 
 from dws.access.exposure import Stage
-from dws.bulk.claim import Claim
+from dws.bulk.claim import Claim, balancer_time
 from dws.bulk.edits import Copy
+from dws.bulk.periods import log_period
 from dws.bulk.plan import Batch, EditPlan, Plan
 from dws.errors import DwsError, ErrorReason, Full
 from dws.primitives.printable import shell_word
@@ -49,17 +50,23 @@ async def committed_batches(client: ClientCalls, plan: Plan[Batch]) -> AsyncGene
     change, is_large, is_first_stage = plan.change, plan.is_large, True
     claim = Claim(client, change, plan.warn)
     plan.check_claim = claim.check
+    started_at, batch_count = await balancer_time(client) if plan.period else 0.0, 0
     async with claim.held(is_large=is_large, undone_to=plan.undone_to):
-        async for stage in plan.stages(client):
-            # A planner can still refuse until its first stage.
-            if is_first_stage and (plan.audit or is_large):
-                action, detail = plan.audit or (change.kind, "")
-                entry = AuditEntry(time.time(), change.by, action, " ".join(change.prefixes), detail)
-                await log_if_possible(client, entry, plan.warn)
-            is_first_stage = False
-            async with aclosing(_pipelined(client, plan, stage)) as batches:
-                async for batch in batches:
-                    yield batch
+        try:
+            async for stage in plan.stages(client):
+                # A planner can still refuse until its first stage.
+                if is_first_stage and (plan.audit or is_large):
+                    action, detail = plan.audit or (change.kind, "")
+                    entry = AuditEntry(time.time(), change.by, action, " ".join(change.prefixes), detail)
+                    await log_if_possible(client, entry, plan.warn)
+                is_first_stage = False
+                async with aclosing(_pipelined(client, plan, stage)) as batches:
+                    async for batch in batches:
+                        batch_count += 1
+                        yield batch
+        finally:
+            if plan.period and batch_count and (is_large or batch_count > 1 or plan.period.destination):
+                await log_period(client, plan.period._replace(start=started_at), change.by)
     if plan.protects:
         await require_in_force(client.internal.runner)
 

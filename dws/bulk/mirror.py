@@ -10,6 +10,7 @@ from math import ceil
 from dws.access.exposure import Stage
 from dws.access.readers import Reach
 from dws.bulk.edits import Remove, usual_stage
+from dws.bulk.periods import Period
 from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
@@ -39,6 +40,8 @@ class Mirror(EditPlan):
         super().__init__(change)
         self._surplus, self._rules, self._upload = surplus, rules, upload
         self._upload_batches = sum(1 for _ in upload_batches(changed_sizes, int))
+        if surplus and self.is_large:
+            self.period = Period(change.kind, change.prefixes[0])
 
     @property
     def is_large(self) -> bool:

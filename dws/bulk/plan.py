@@ -9,6 +9,7 @@ from typing import Generic, TypeVar
 
 from dws.access.exposure import Stage
 from dws.bulk.edits import AnyEdit, Copy, Schedule, steps_of
+from dws.bulk.periods import Period
 from dws.bulk.record import BulkChange
 from dws.errors import Conflict, SourceChanged
 from dws.protocol.messages import Span
@@ -27,6 +28,7 @@ class Plan(ABC, Generic[Batch]):
         window: The most batches in flight.
         audit: The action and the detail of its audit entry. Without them, only a large change gets an entry.
         undone_to: See `BulkChange.settles`.
+        period: What the audit log says at its end, if it moves files or takes several batches.
         protects: True if it must end with NotInForce unless every host has it.
         check_claim: Raises Conflict once the change must stop. Work that takes long calls it now and then.
     """
@@ -34,6 +36,7 @@ class Plan(ABC, Generic[Batch]):
     window = 4
     audit: tuple[str, str] | None = None
     undone_to = inf
+    period: Period | None = None
     protects = False
 
     def __init__(self, change: BulkChange) -> None:

@@ -91,7 +91,7 @@ class _Lister:
             and not ("\0" in after or self._folder_of(after))
         ):
             yield from self.add_page(_Page(after, catalog.current.get(after), True), request.after_version)
-        pages = _pages(catalog, prefix, after, self._table)
+        pages = self._pages_after(after)
         for _ in catalog.paced(range(_EXAMINED_MAX)):
             # After a pause, the pages that have been read ahead are out of date.
             if reply.more or self._has_paused or self._examined > _EXAMINED_MAX:
@@ -99,8 +99,15 @@ class _Lister:
             if (page := next(pages, None)) is None:
                 return
             if skipped := (yield from self._add_page_or_folder(page)):
-                pages = _pages(catalog, prefix, skipped + AFTER_FOLDER, self._table)
+                pages = self._pages_after(skipped + AFTER_FOLDER)
         reply.more = True
+
+    def _pages_after(self, after: str) -> Iterator[_Page]:
+        catalog, prefix = self._catalog, self._request.prefix
+        if not self._request.only_removed:
+            return _pages(catalog, prefix, after, self._table)
+        names = catalog.history.names(prefix, after, self._table)
+        return (_Page(it, catalog.current.get(it), True) for it in names)
 
     def _add_page_or_folder(self, page: _Page) -> Generator[None, None, str]:
         """Add a page, or the folder that stands for it. Return the folder to skip, if there is one."""
@@ -108,7 +115,7 @@ class _Lister:
         if page.name.startswith(RESERVED_PREFIX) and self._request.view is not View.LOST:
             return RESERVED_PREFIX
         if not (folder := self._folder_of(page.name)):
-            if self._request.only_folders:
+            if self._request.only_folders or (self._request.only_removed and page.current):
                 reply.after, reply.after_version = page.name, 0
             else:
                 yield from self.add_page(page, 0)

@@ -622,6 +622,7 @@ class Versions(_Message, tag="versions"):
         version: With `exact`, return only this version. 0 returns all.
         version_id: With `exact`, return only the version with this S3 id.
         only_folders: With `delimiter`, leave out the pages beside the folders.
+        only_removed: Skip the pages that exist now. A balancer of 0.7.0 lists them all the same.
     """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
@@ -635,6 +636,7 @@ class Versions(_Message, tag="versions"):
     version: VersionOrNull = 0
     version_id: Annotated[str, Meta(max_length=VERSION_ID_MAX)] = ""
     only_folders: bool = False
+    only_removed: bool = False
 
 
 class PageVersion(_Message):

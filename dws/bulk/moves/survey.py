@@ -14,6 +14,7 @@ from dws.bulk.executor import fit_to_quota
 from dws.bulk.moves import rules
 from dws.bulk.moves.plan import Plan
 from dws.bulk.moves.rules import Move, Option
+from dws.bulk.periods import Period
 from dws.bulk.review import Review, exposure_hazards
 from dws.errors import Conflict, Locked, NotFound, OverBound, Refused
 from dws.hazards import ALLOW_PUBLIC, require_accepted
@@ -42,6 +43,7 @@ async def plan_move(
     if earlier := await earlier_run(client, move.as_change(by)):
         move = move._replace(options={*move.options, Option.MERGE})
     plan = Plan(move, by)
+    plan.period = Period("mv", move.source, move.target)
     async for records in _sources(client, move):
         for record in records:
             if kind_of(record.name) is Kind.RELEASE:

@@ -1,10 +1,12 @@
 """The plans for removing pages: those that a user has confirmed, or all that a folder has."""
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from posixpath import commonpath
 from typing import Final
 
 from dws.access.exposure import Stage
 from dws.bulk.edits import Remove, Schedule, usual_stage
+from dws.bulk.periods import Period
 from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.protocol.messages import Record
@@ -24,7 +26,8 @@ class PageRemoval(EditPlan):
         self._is_recursive = is_recursive
         for name in names:
             self.edits.add(Remove(name), usual_stage(name, is_removal=True))
-        self.edits.join_if_atomic(*Stage)
+        if not self.edits.join_if_atomic(*Stage):
+            self.period = Period(change.kind, commonpath(change.prefixes))
 
     @property
     def is_large(self) -> bool:
@@ -46,6 +49,7 @@ class FolderRemoval(EditPlan):
     def __init__(self, folder: str, by: str, check: Callable[[str], None], *, is_large: bool) -> None:
         super().__init__(BulkChange("rm", (folder,), ("-r", folder), by))
         self._folder, self._check, self.is_large = folder, check, is_large
+        self.period = Period("rm", folder)
 
     async def stages(self, client: ClientCalls) -> Stages:
         async def checked(stage: Stage) -> AsyncIterator[list[str]]:

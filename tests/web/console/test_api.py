@@ -71,6 +71,7 @@ FOR_CUSTOMER_B = {
     "GET folder": FOLDER, "DELETE folder": FOLDER, "GET folder-size": FOLDER, "GET deleted": FOLDER,
     "GET files/": {}, "PUT files/": {}, "DELETE files/": {}, "POST links": FILE | {"valid_s": 60},
     "POST moves": {"source": "/ooo/secret.txt", "target": "/ooo/moved.txt"},
+    "GET deletions": FOLDER, "POST deletions": FOLDER | {"kind": "rm"},
     "GET versions": FILE, "POST versions": FILE | {"version": "1.1"},
     "GET undo": FOLDER | {"to": 1}, "POST undo": FOLDER | {"to": 1, "plan": ""},
     "GET site": SITE, "PATCH site": SITE | {"release": 1}, "GET site-changes": SITE | {"release": 1},

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
-from itertools import groupby, islice
+from itertools import islice
 from typing import Annotated, Final
 
 import msgspec
@@ -10,27 +10,27 @@ from blake3 import blake3
 from msgspec import Meta
 
 from dws.access.principal import Action
+from dws.bulk.periods import periods_ended
 from dws.bulk.undo.calls import run_restore, run_undo
 from dws.bulk.undo.plan import UndoChange
 from dws.bulk.undo.survey import UndoReport
 from dws.errors import BadRequest, Conflict, Refused
-from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
-from dws.protocol.messages import PageVersion, Versions, View
+from dws.protocol.limits import TIME_MAX
+from dws.protocol.messages import PageVersion
 from dws.protocol.names import format_version, site_of
-from dws.protocol.namespace import FILES, Kind, kind_of
-from dws.sdk.paging import versions_of
+from dws.protocol.namespace import Kind, kind_of
 from dws.tenancy.records.restrictions import Right
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.files import Accepting, Folder, FolderChange, file_document
+from dws.web.console.api.files import Accepting, FolderChange, file_document
 from dws.web.console.api.serving import why_unseen
 from dws.web.console.requests.parameters import Parameters, version_in
 
 UNDO_MAX_CHANGES: Final = 100_000
 _PAGE_ENTRIES: Final = 100
 _PREVIEWED_CHANGES: Final = 200
-#: The listings that one request for deleted files may read. It then returns what it has found.
-_LISTINGS_MAX: Final = 20
+_MOVES_MAX: Final = 3
+_MOVE_MAX_S: Final = 86_400
 
 
 class _Versions(Parameters):
@@ -41,10 +41,6 @@ class _Versions(Parameters):
 class _Version(Accepting):
     name: str
     version: str
-
-
-class _Deleted(Folder):
-    cursor: str = ""
 
 
 class _Moment(FolderChange):
@@ -70,8 +66,11 @@ async def list_versions(call: Call) -> Document:
     cursor = format_version(versions[-1].version) if has_more else None
     if not call.caller.has_right(Right.HISTORY, query.name):
         versions, cursor = [it for it in versions if it.revision.is_current], None
-    documents = [_version_document(it) for it in versions if call.caller.may_see_version(it.name, it.version)]
-    return {"folder": folder_document(call, query.name), "versions": documents, "cursor": cursor}
+    versions = [it for it in versions if call.caller.may_see_version(it.name, it.version)]
+    return {
+        "folder": folder_document(call, query.name), "versions": list(map(version_document, versions)),
+        "former_names": await _former_names(call, versions), "cursor": cursor,
+    }  # fmt: skip
 
 
 async def restore_version(call: Call) -> Document:
@@ -86,27 +85,17 @@ async def restore_version(call: Call) -> Document:
     return {"name": wanted.name, "version": wanted.version, "warnings": [reason] if reason else []}
 
 
-async def list_deleted(call: Call) -> Document:
-    """Return the last version of each deleted file below a folder. A page may be empty but not the last."""
-    query = call.query(_Deleted)
-    call.caller.check_folder(query.path)
-    call.caller.check_history(query.path)
-    found: list[PageVersion] = []
-    pager = versions_of(call.client, Versions(query.path, View.ALL, LIST_MAX_ENTRIES, query.cursor), FILES)
-    for _ in range(_LISTINGS_MAX):
-        listing = await pager.next()
-        newest = (next(versions) for _, versions in groupby(listing.versions, lambda it: it.name))
-        found += (it for it in newest if not it.current and call.caller.may_see_version(it.name, it.version))
-        after = pager.request.after if pager.more else ""
-        pager.skip_to(after)  # Only the newest version of each file is needed.
-        if len(found) > _PAGE_ENTRIES:
-            del found[_PAGE_ENTRIES:]
-            after = found[-1].name
-            break
-        if not after:
-            break
-    documents = list(map(_version_document, found))
-    return {"folder": folder_document(call, query.path), "files": documents, "cursor": after or None}
+async def _former_names(call: Call, versions: list[PageVersion]) -> list[Document]:
+    """Return the names from which some versions of a file were moved, if the caller may see their history."""
+    firsts = (it for it in versions if it.revision.since and it.revision.page_since is None)
+    moves: dict[str, float] = {}
+    for page in islice(firsts, _MOVES_MAX):
+        at = (page.revision.earlier[0] if page.revision.earlier else page.revision).since
+        async for period in periods_ended(call.client, at, at + _MOVE_MAX_S):
+            name = period.origin_of(page.name, at)
+            if name and call.caller.may(Action.READ, name) and call.caller.has_right(Right.HISTORY, name):
+                moves.setdefault(name, at)
+    return [{"name": name, "moved_at": at} for name, at in moves.items()]
 
 
 async def preview_undo(call: Call) -> Document:
@@ -144,7 +133,7 @@ async def _plan(call: Call, moment: _Moment) -> UndoReport:
     return plan
 
 
-def _version_document(page: PageVersion) -> Document:
+def version_document(page: PageVersion) -> Document:
     assert page.record is not None  # only delete markers have none, and they are not listed
     revision = page.revision
     return file_document(page.record) | {

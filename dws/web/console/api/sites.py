@@ -130,6 +130,7 @@ async def describe_site(call: Call) -> Document:
     has_hosts = bool(previews) and all(it.preview_url for it in previews)
     return {
         "site": prefix,
+        "exists": bool(releases or domains or (await call.client.listing(prefix, limit=1)).records),
         "may_deploy": may_deploy,
         "may_delete": await may_delete(call, prefix, is_bucket=False),
         "is_reachable": bool(domains) or visibility(call.caller.config, prefix).is_open,

@@ -36,22 +36,22 @@ class Search:
 
     def __init__(self, folder: str, text: str, after: str = "") -> None:
         self._folder = folder
-        self._text = _folded(text)
+        self._text = folded(text)
         self._previous = after
 
     def matches(self, file: Entry) -> Iterator[Entry]:
         """Yield the new matches among a file and the folders above it. Pass the files in byte order."""
         path = file.name.removeprefix(self._folder)
         previous, self._previous = self._previous, file.name
-        if self._text not in _folded(path):
+        if self._text not in folded(path):
             return
         *parents, own_name = path.split("/")
         folder = self._folder
         for parent in parents:
             folder += f"{parent}/"
-            if not previous.startswith(folder) and self._text in _folded(parent):
+            if not previous.startswith(folder) and self._text in folded(parent):
                 yield Entry(folder)
-        if "/" in self._text or self._text in _folded(own_name):
+        if "/" in self._text or self._text in folded(own_name):
             yield file
 
 
@@ -101,6 +101,6 @@ def _sort_key(entry: Entry, order: Order) -> _SortKey:
     return entry.is_folder == order.startswith("-"), value, natural, entry.name
 
 
-def _folded(text: str) -> str:
+def folded(text: str) -> str:
     """Return a text without differences of case, or in how accents are encoded, which varies by system."""
     return unicodedata.normalize("NFC", text.casefold())

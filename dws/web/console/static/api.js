@@ -21,12 +21,12 @@ export class ApiError extends Error {
 export const hasKey = () => sessionStorage.getItem(TOKEN) !== null;
 export const saveToken = token => sessionStorage.setItem(TOKEN, token);
 
-// Reloading discards everything that the page has shown.
-export function signOut(reason = "") {
+// Reloading discards everything that the page has shown. `outcome` is a sentence for the next page.
+export function signOut(reason = "", outcome = "") {
   // Unsaved text outlives an expired key, but not the user's own sign-out.
   if (reason) sessionStorage.removeItem(TOKEN);
   else sessionStorage.clear();
-  sessionStorage.setItem(SIGN_OUT_REASON, reason);
+  sessionStorage.setItem(SIGN_OUT_REASON, reason ? `You were signed out, because ${reason}.` : outcome);
   location.reload();
 }
 

@@ -1,5 +1,6 @@
 // Asks in a dialog whether a change may go on in spite of its hazards.
 
+import {inFormWords} from "./error_wording.js";
 import {checkbox, el, fill, input} from "./ui.js";
 
 const OPTION = "allow_losses";
@@ -29,7 +30,7 @@ export function consent(option = OPTION) {
     }
     agreed.checked = false;
     const texts = hazards?.map(hazardText) ?? [`${reason}.`];
-    fill(box, texts.map(each => el("p", {class: "text"}, each)), checkbox("I have read the warning. Publish anyway.", agreed)).hidden = false;
+    fill(box, texts.map(each => el("p", {class: "text"}, inFormWords(each, box.closest("form")))), checkbox("I have read the warning. Publish anyway.", agreed)).hidden = false;
     return answer;
   };
   const run = request => request(agreed.checked ? answer : {}).catch(error => {

@@ -1,30 +1,61 @@
 // Modal dialogs that show what an action will do and its command, and then run it.
 
-import {actions, button, command, el, fill, message} from "./ui.js";
+import {isSigningOut} from "./api.js";
+import {inFormWords} from "./error_wording.js";
+import {actions, button, command, el, fill, message, notify} from "./ui.js";
+
+const STOPPED = "Stopped. If the request had already arrived, it may still take effect.";
+
+const openDialogs = () => [...document.querySelectorAll("dialog[open]")];
+const isRunning = dialog => dialog.ariaBusy === "true";
+
+addEventListener("beforeunload", event => openDialogs().some(isRunning) && !isSigningOut() && event.preventDefault());
+
+// Close the dialogs of a page that the user has left. An action that is under way stays in view.
+export function closeIdleDialogs() {
+  for (const dialog of openDialogs()) if (!isRunning(dialog)) dialog.close();
+}
 
 // Options:
 //   body: the dialog's content.
 //   line: a function that returns the equivalent command for the form's current values.
 //   submit: the label of the main button. Without it, the dialog only shows something.
+//   cancel: the label of the button that closes the dialog.
 //   isDestructive: the main button is red, and Cancel has the focus.
-//   run: the action. It gets a signal that aborts when the dialog is closed. If it throws, the dialog stays open.
-export function openDialog(title, {body, line, submit, isDestructive = false, run}) {
+//   run: the action. It gets a signal that aborts when the user stops it. If it throws, the dialog stays open.
+export function openDialog(title, {body, line, submit, cancel = submit ? "Cancel" : "Close", isDestructive = false, run}) {
+  const twin = openDialogs().find(each => each.ariaLabel === title);
+  if (twin) return twin;
   const abort = new AbortController();
   const commandBox = el("div"), errorBox = el("div", {hidden: true});
-  const close = button(submit ? "Cancel" : "Close", () => dialog.close());
+  let question = null, hasBeenClicked = false;
+  const askToStop = () => question = openDialog("Stop before it is finished?", {
+    body: el("p", {}, "What has been done so far is not reversed."),
+    submit: "Stop", cancel: "Keep going", isDestructive: true, run: () => dialog.close(),
+  });
+  const close = button(cancel, () => isRunning(dialog) ? askToStop() : dialog.close());
+  const oncancel = event => {
+    if (!isRunning(dialog) || !event.cancelable) return;
+    event.preventDefault();
+    askToStop();
+  };
   const main = submit && el("button", {type: "submit", class: isDestructive ? "danger" : "primary"}, submit);
   const showCommand = () => { commandBox.hidden = !fill(commandBox, line && command(line())).firstChild; };
   const onsubmit = async event => {
     event.preventDefault();
     if (!main || main.ariaDisabled === "true") return;
-    main.ariaDisabled = "true";
+    main.ariaDisabled = dialog.ariaBusy = "true";
     errorBox.hidden = true;
     try {
       await run(abort.signal);
       dialog.close();
     } catch (error) {
-      fill(errorBox, message("bad", error.message)).hidden = false;
-      main.ariaDisabled = "false";
+      const reason = inFormWords(error.message, dialog);
+      if (dialog.open) fill(errorBox, message("bad", reason)).hidden = false;
+      else notify(error === abort.signal.reason ? STOPPED : reason, {tone: "warn"});
+    } finally {
+      main.ariaDisabled = dialog.ariaBusy = "false";
+      question?.close();
     }
   };
   const onclose = () => {
@@ -33,8 +64,15 @@ export function openDialog(title, {body, line, submit, isDestructive = false, ru
     // The button that opened the dialog may be gone, because the action has changed the page.
     if (document.activeElement === document.body) document.querySelector("h1")?.focus({preventScroll: true});
   };
-  const dialog = el("dialog", {"aria-label": title, onclose}, el("form", {class: "stack", onsubmit, oninput: showCommand, onchange: showCommand},
+  const dialog = el("dialog", {"aria-label": title, onclose, oncancel}, el("form", {class: "stack", onsubmit, oninput: showCommand, onchange: showCommand},
     el("h2", {class: "text"}, title), body, commandBox, errorBox, actions(close, main)));
+  // The second half of the double click that opened the dialog must not press whatever is now under the pointer.
+  dialog.addEventListener("click", event => {
+    hasBeenClicked ||= event.detail < 2;
+    if (hasBeenClicked) return;
+    event.preventDefault();
+    event.stopPropagation();
+  }, {capture: true});
   showCommand();
   document.body.append(dialog);
   dialog.showModal();

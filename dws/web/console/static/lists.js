@@ -1,12 +1,13 @@
 // Content that is loaded from the API, with its loading, empty and error states.
 
+import {inFormWords} from "./error_wording.js";
 import {button, el, fill} from "./ui.js";
 import {loadedPages} from "./visits.js";
 
 const loadingState = () => el("div", {class: "state-message loading", role: "status"}, "Loading…");
 export const emptyState = (...children) => el("div", {class: "state-message"}, el("p", {}, children));
 const errorState = (error, retry) =>
-  el("div", {class: "state-message", role: "alert"}, el("p", {}, error.message), button("Try again", retry));
+  el("div", {class: "state-message", role: "alert"}, el("p", {}, inFormWords(error.message)), button("Try again", retry));
 
 // Return an element that shows `render(await load())`. Its method `reload` fetches the content again.
 export function loader(load, render) {
@@ -16,10 +17,21 @@ export function loader(load, render) {
     const number = ++latest;
     const retry = () => fill(node, loadingState()).reload();
     const content = await load().then(render).catch(error => errorState(error, retry));
-    if (number === latest) fill(node, content);
+    if (number === latest) replaceKeepingInput(node, content);
   };
   node.reload();
   return node;
+}
+
+// Replace a node's content without disturbing someone who is typing a search or selecting rows in it.
+function replaceKeepingInput(node, content) {
+  const searches = () => [...node.querySelectorAll("[type=search]")], typed = searches();
+  const focused = node.contains(document.activeElement) && document.activeElement;
+  fill(node, content);
+  searches().forEach((box, index) => typed[index] && box.replaceWith(typed[index]));
+  if (!focused) return;
+  const twin = focused.ariaLabel && node.querySelector(`[aria-label="${CSS.escape(focused.ariaLabel)}"]`);
+  (focused.isConnected ? focused : twin)?.focus({preventScroll: true});
 }
 
 // A column is a label, [label, class], or [label, class, {href, direction}] if it sorts. The first cell of each row is its header.

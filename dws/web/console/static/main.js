@@ -1,9 +1,10 @@
 // Signs the user in, and shows the page that the address names.
 
-import {get, signOut, takeSignOutReason} from "./api.js";
+import {get, takeSignOutReason} from "./api.js";
 import {showBulkChanges} from "./bulk_changes.js";
 import {showCommandsFor} from "./commands.js";
 import {$} from "./dashboard/dom.js";
+import {closeIdleDialogs} from "./dialog.js";
 import {watchChanges} from "./hosts_behind.js";
 import {emptyState, loader} from "./lists.js";
 import {accessPage} from "./pages/access.js";
@@ -19,6 +20,7 @@ import {sitePage} from "./pages/site.js";
 import {sitesPage} from "./pages/sites.js";
 import {currentRoute, hrefOf} from "./routing.js";
 import {button, el, fill, heading} from "./ui.js";
+import {signOutAfterUploads} from "./upload_panel.js";
 import {showVisit} from "./visits.js";
 
 // Each page gets {session, parameters, signal}, and returns its content. The signal aborts when the user leaves.
@@ -53,10 +55,10 @@ function show(session) {
 function start(session) {
   showCommandsFor(session);
   watchChanges();
-  fill($("account"), el("span", {}, session.key?.name ?? "no keys: local access"), session.key && button("Sign out", () => signOut()));
+  fill($("account"), el("span", {}, session.key?.name ?? "no keys: local access"), session.key && button("Sign out", signOutAfterUploads));
   addEventListener("dws-refresh", () => { show(session); focusHeading(); });
   addEventListener("hashchange", () => {
-    for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+    closeIdleDialogs();
     fill($("notice"));
     show(session);
     focusHeading();

@@ -6,11 +6,14 @@ export class Selection {
   #boxes = [];
   #items = [];
   #anchor = null;
+  #chosen;
   #onChange;
   // The checkbox for all rows that are shown.
   all = el("input", {type: "checkbox", "aria-label": "Select all", onclick: () => this.#setAll(this.all.checked)});
 
-  constructor(onChange) {
+  // `chosen` is the set of selected names. Whoever keeps it can build the list again with the same selection.
+  constructor(chosen, onChange) {
+    this.#chosen = chosen;
     this.#onChange = onChange;
   }
 
@@ -21,7 +24,7 @@ export class Selection {
   // Return the checkbox of the next row. Call `update` after adding rows.
   add(item, label) {
     const index = this.#items.push(item) - 1;
-    const box = el("input", {type: "checkbox", "aria-label": `Select ${label}`, onclick: event => {
+    const box = el("input", {type: "checkbox", checked: this.#chosen.has(item.name), "aria-label": `Select ${label}`, onclick: event => {
       this.#setRange(event.shiftKey ? this.#anchor ?? index : index, index, box.checked);
       this.#anchor = index;
     }});
@@ -31,6 +34,7 @@ export class Selection {
 
   update() {
     const {items} = this;
+    this.#items.forEach(({name}, index) => this.#boxes[index].checked ? this.#chosen.add(name) : this.#chosen.delete(name));
     this.all.checked = items.length > 0 && items.length === this.#items.length;
     this.all.indeterminate = items.length > 0 && !this.all.checked;
     this.#onChange(items);

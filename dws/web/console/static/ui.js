@@ -2,6 +2,7 @@
 
 import {commandHint} from "./commands.js";
 import {make} from "./dashboard/dom.js";
+import {inFormWords} from "./error_wording.js";
 import {baseName, hrefOf, parentOf, visible} from "./routing.js";
 
 // Like `make`, but an attribute such as `onclick` adds a listener, and children may be nested arrays or falsy.
@@ -26,15 +27,17 @@ export const actions = (...buttons) => el("div", {class: "actions"}, buttons);
 export const link = (label, page, parameters) => el("a", {href: hrefOf(page, parameters), class: "text"}, typeof label === "string" ? visible(label) : label);
 export const linkButton = (label, page, parameters) => el("a", {href: hrefOf(page, parameters), class: "button"}, label);
 export const message = (tone, ...children) => el("div", {class: `message ${tone}`, role: tone === "bad" && "alert"}, children);
-export const warnings = texts => texts.map(each => message("warn", text(each)));
+export const warnings = texts => texts.map(each => message("warn", text(inFormWords(each))));
 
 // Hosted sites are untrusted, so they get no reference to the console's window.
 export const siteLink = (label, url, className = "text") =>
   el("a", {href: url, class: className, target: "_blank", rel: "noopener noreferrer"}, label);
 
 // `subject` tells a screen reader which row a button belongs to. If the action fails, the page says why.
+// Clicks are ignored while the action runs.
 export function button(label, action, className = "", subject = "") {
-  const onclick = () => Promise.resolve().then(action).catch(error => notify(error.message, {tone: "bad"}));
+  let pending = null;
+  const onclick = () => pending ??= Promise.resolve().then(action).catch(notifyOfError).finally(() => pending = null);
   return el("button", {type: "button", class: className, onclick, "aria-label": subject ? `${label} ${subject}` : null}, label);
 }
 
@@ -89,6 +92,8 @@ export function crumbsTo(name, session, [label, page]) {
   }
   return [link(label, page), crumbs];
 }
+
+export const notifyOfError = error => notify(inFormWords(error.message), {tone: "bad"});
 
 // Report the outcome of an action at the top of the page, until the user goes to another page.
 export function notify(outcome, {tone = "good", line, more = [], reverse, offer} = {}) {

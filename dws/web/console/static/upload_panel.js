@@ -1,10 +1,11 @@
 // Shows the progress of uploads on every page, and lets the user retry, replace or skip files.
 
-import {isSigningOut, upload, urlOf, withRetries} from "./api.js";
+import {isSigningOut, signOut, upload, urlOf, withRetries} from "./api.js";
 import {dws, localPath} from "./commands.js";
 import {consent, hazardText, needsConsent} from "./consent.js";
 import {bytes} from "./dashboard/format.js";
 import {openDialog} from "./dialog.js";
+import {inFormWords} from "./error_wording.js";
 import {isHidden, topNames} from "./picking.js";
 import {filesBody} from "./site_upload.js";
 import {actions, button, checkbox, command, el, fill, input, message, note, sub, text} from "./ui.js";
@@ -12,6 +13,7 @@ import {UploadQueue} from "./upload_queue.js";
 import {files, recoveryText} from "./wording.js";
 
 const ROWS_MAX = 50;
+const NAMED_MAX = 5;
 const RENDER_EVERY_MS = 200;
 // The review reads the start of each file, and all of a file that may have rules.
 const HEAD_BYTES = 8 << 10;
@@ -25,6 +27,22 @@ const panel = fill(document.getElementById("uploads"), el("div", {class: "head"}
 let timer = null, wasBusy = false, shownProblems = "";
 
 addEventListener("beforeunload", event => queue.isBusy && !isSigningOut() && event.preventDefault());
+
+// Sign out, but ask first if that would drop uploads.
+export function signOutAfterUploads() {
+  const unfinished = () => queue.items.filter(item => !["done", "skipped"].includes(item.state));
+  const stored = () => `${queue.items.filter(item => item.state === "done").length.toLocaleString("en")} of ${files(queue.items.length)}`;
+  if (!unfinished().length) return signOut();
+  openDialog("Sign out and stop uploading?", {
+    body: el("p", {}, `So far, ${stored()} have been uploaded. If you sign out now, the others are not.`),
+    submit: "Stop and sign out", cancel: "Stay signed in", isDestructive: true,
+    run: () => {
+      const names = unfinished().map(item => item.name);
+      const listed = names.slice(0, NAMED_MAX).join(", ") + (names.length > NAMED_MAX ? ", …" : "");
+      signOut("", names.length ? `You signed out after uploading ${stored()}. Not finished: ${listed}` : "");
+    },
+  });
+}
 
 // Return a checkbox for leaving out hidden files such as .env and .git, and a function that applies it.
 export function hiddenFilesChoice(picked) {
@@ -129,7 +147,7 @@ function showControls(having) {
 }
 
 const problemRow = item => el("li", {class: "upload"},
-  el("span", {}, text(item.name), sub(item.state === "exists" ? "Already exists" : item.hazards?.map(hazardText).join(" ") ?? item.error)),
+  el("span", {}, text(item.name), sub(item.state === "exists" ? "Already exists" : inFormWords(item.hazards?.map(hazardText).join(" ") ?? item.error))),
   actions(
     item.state === "exists" ? button("Replace", () => queue.send([item], {replaces: true}), "quiet red", item.name)
       : button("Retry", () => queue.send([item]), "quiet", item.name),

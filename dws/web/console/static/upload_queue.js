@@ -1,11 +1,12 @@
 // Uploads files a few at a time, each in its own request, so that each can fail and be retried by itself.
 
-import {ApiError, describeFile, fileUrl, upload, withRetries} from "./api.js";
+import {ApiError, describeFile, fileUrl, open, post, upload, withRetries} from "./api.js";
 import {isPasswordFile, parentOf} from "./routing.js";
 
 const AT_ONCE = 4;
 // Before a larger file is sent, the console is asked whether it already exists.
 const CHECK_FIRST_BYTES = 1 << 20;
+const COMPARE_MAX_S = 3600;
 
 // An item's state is "waiting", "sending", "done", "failed", "exists" or "skipped".
 export class UploadQueue {
@@ -77,7 +78,7 @@ export class UploadQueue {
   async #run(item) {
     this.#sending.add(Object.assign(item, {state: "sending", abort: new AbortController()}));
     try {
-      await withRetries(() => this.#put(item), item.abort.signal, () => isReadable(item.file));
+      await withRetries(() => this.#putUnlessStored(item), item.abort.signal, () => isReadable(item.file));
       item.state = "done";
     } catch (error) {
       if (item.state === "sending") Object.assign(item, {state: error.status === 412 ? "exists" : "failed", error: error.message, hazards: error.hazards});
@@ -86,8 +87,18 @@ export class UploadQueue {
     this.#startNext();
   }
 
+  // If a response is lost, the next attempt finds its own file. A browser may repeat a request without saying so.
+  async #putUnlessStored(item) {
+    try {
+      await this.#put(item);
+    } catch (error) {
+      if (error.status !== 412 || !item.wasSent || !await isStored(item)) throw error;
+    }
+  }
+
   async #put(item) {
     if (!item.replaces && item.file.size > CHECK_FIRST_BYTES && await describeFile(item.name)) throw new ApiError(412, "it exists");
+    item.wasSent = true;
     // A slice has no content type, so the cluster chooses it as `dws put` does, and not this computer.
     const query = new URLSearchParams({allow_unseen: false, ...item.consent});
     await upload("PUT", `${fileUrl(item.name)}?${query}`, item.file.slice(), {
@@ -99,6 +110,20 @@ export class UploadQueue {
       },
     });
   }
+}
+
+// Return true if the stored file has exactly the content of an item.
+async function isStored({name, file, abort: {signal}}) {
+  const stored = await describeFile(name);
+  if (stored?.size_bytes !== file.size) return false;
+  const {url} = await post("links", {name, version: stored.version, valid_s: COMPARE_MAX_S});
+  const reader = (await open(url, {signal})).body.getReader();
+  for (let offset = 0; offset < file.size;) {
+    const {value: theirs} = await reader.read();
+    const own = theirs && new Uint8Array(await file.slice(offset, offset += theirs.length).arrayBuffer());
+    if (!own?.every((byte, index) => byte === theirs[index])) return reader.cancel().then(() => false);
+  }
+  return true;
 }
 
 const setsPasswords = item => isPasswordFile(item.name);

@@ -5,7 +5,7 @@ import {dws} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {BUTTONS, DATE, NUMBER, emptyState, loader, pagedTable} from "../lists.js";
 import {baseName, parentOf, visible} from "../routing.js";
-import {actions, button, card, command, details, fill, heading, note, pill, sub} from "../ui.js";
+import {actions, button, card, command, details, el, fill, heading, link, note, pill, sub} from "../ui.js";
 import {date, exactDate, hasHistory} from "../wording.js";
 import {deleteDialog, download, publicUrl, restoreDialog, shareDialog} from "./file_actions.js";
 import {moveDialog, renameDialog} from "./moving.js";
@@ -49,15 +49,26 @@ function storedFile(session, name, buttons) {
       button("Share", () => shareDialog(name)),
       button("Download", () => download(name), "primary"),
     ]);
-    const rowsOf = page => page.versions.map(version => versionRow(version, folder, file));
+    const formerNames = el("div"), moves = [];
+    const rowsOf = page => {
+      moves.push(...page.former_names);
+      fill(formerNames, moves.map(formerNameNote));
+      return page.versions.map(version => versionRow(version, folder, file));
+    };
     return [
-      card("Preview", null, file ? preview(file, {version: file.version}) : emptyState("This file does not exist now.")),
+      card("Preview", null, file ? preview(file, {version: file.version}) : emptyState(absenceText(first.versions[0]))),
       file && card("Details", null, detailsOf(file), publicUrl(file), command(dws("stat", name))),
       card("Versions", !hasHistory(folder) && note("This folder keeps no history."),
-        pagedTable(COLUMNS, first, loadVersions, rowsOf, "No version of this file is kept."), command(dws("history", name))),
+        pagedTable(COLUMNS, first, loadVersions, rowsOf, "No version of this file is kept."), formerNames, command(dws("history", name))),
     ];
   });
 }
+
+const absenceText = newest => newest ? `This file was deleted or moved on ${exactDate(newest.current_until)}. You can restore one of the versions below.`
+  : "There is no file of this name.";
+
+const formerNameNote = ({name, moved_at: at}) =>
+  note(`Until ${exactDate(at)}, this file was called ${visible(name)}. `, link("Show its earlier versions", "files", {name}));
 
 const preview = (file, options) => loader(() => previewOf(file, options), content => content);
 

@@ -11,6 +11,7 @@ import {copyText, copyable, el, field, fill, note, notify, select} from "../ui.j
 import {DAY_S, date, exactDate, files, period, recoveryText} from "../wording.js";
 
 const SHARE_PERIODS = [600, 3600, DAY_S, 7 * DAY_S];
+const STOP_POLL_MS = 500, STOP_POLLS_MAX = 60;
 export const LISTED_NAMES = 20;
 
 export const subjectOf = names => names.length === 1 ? baseName(names[0]) : `${names.length.toLocaleString("en")} items`;
@@ -49,21 +50,50 @@ export async function copyPublicUrl(name, source) {
 }
 
 // Run an action for each name that is not `done` yet, so that a dialog can continue after an error.
-export async function workThrough(names, {done, progress, signal}, action) {
+// `kind` is "rm" or "mv". If the work ends early, the page says how far it got. `partOf` may count that in files instead.
+export async function workThrough(kind, names, {done, progress, signal, partOf}, action) {
   // Files with passwords go last, the innermost first, so that a file never outlives its password.
   const guards = names.filter(isPasswordFile).sort((a, b) => parentOf(b).length - parentOf(a).length);
   const ordered = [...names.filter(name => !isPasswordFile(name)), ...guards];
+  // The history shows the recorded requests as one action. Without a record, it still has every part.
+  const record = body => post("deletions", body).catch(() => null);
+  let hasChanged = false;
+  const whole = {kind, path: commonFolder(names)}, start = names.length > 1 && await record(whole);
   try {
     for (const name of ordered.filter(each => !done.has(each))) {
       signal.throwIfAborted();
       await action(name);
       done.add(name);
+      hasChanged = true;
       fill(progress, `Done: ${done.size} of ${names.length}.`);
     }
   } catch (error) {
-    if (done.size) refresh();
-    throw error;
+    const [count, total] = !error.hazards && await partOf?.().catch(() => null) || [done.size, `${names.length} items`];
+    if (!count && !signal.aborted) throw error;
+    hasChanged = count > 0;
+    const outcome = `Stopped after ${kind === "rm" ? "deleting" : "moving"} ${count.toLocaleString("en")} of ${total}.`;
+    refresh();
+    notify(outcome, {tone: "warn"});
+    throw signal.aborted ? new Error(outcome) : error;
+  } finally {
+    if (start && hasChanged) await record({...whole, ...start});
   }
+}
+
+function commonFolder(names) {
+  let folder = parentOf(names[0]);
+  while (!names.every(name => name.startsWith(folder))) folder = parentOf(folder);
+  return folder;
+}
+
+// Return the number of files in a folder, once a deletion that was stopped there has come to rest.
+async function filesLeftIn(path) {
+  const isRunning = async () => (await get("bulk-changes")).changes.some(each => each.is_running && each.prefixes.includes(path));
+  for (let polls = 0; polls < STOP_POLLS_MAX; polls++) {
+    await new Promise(resolve => setTimeout(resolve, STOP_POLL_MS));
+    if (!await isRunning()) break;
+  }
+  return (await get("folder-size", {path})).files;
 }
 
 export function shareDialog(name) {
@@ -94,6 +124,12 @@ export async function deleteDialog(items, folder) {
   const counted = `${sizes.some(each => each.has_more) ? "more than " : ""}${files(total("files"))} (${size})`;
   const what = !isOne ? counted : hasFolders ? `${counted} in ${names[0]} and its subfolders` : `${names[0]} (${size})`;
   const line = names.length <= LISTED_NAMES && (() => dws("rm", hasFolders && "-r", names, asking.isGiven() && "--allow-public"));
+  const partOf = async () => {
+    const stoppedAt = names.findIndex(name => !done.has(name) && !isPasswordFile(name));
+    let deleted = sizes.filter((_, index) => done.has(names[index])).reduce((sum, each) => sum + each.files, 0);
+    if (isFolder(names[stoppedAt] ?? "")) deleted += Math.max(0, sizes[stoppedAt].files - await filesLeftIn(names[stoppedAt]));
+    return [deleted, `${counted}${sizes.some(each => each.has_more) ? ", or more" : ""}`];
+  };
   openDialog(`Delete ${isOne && hasFolders ? "the folder " : ""}${subjectOf(names)}?`, {
     body: [
       el("p", {class: "text"}, `This deletes ${what}. ${recovery}`),
@@ -102,7 +138,7 @@ export async function deleteDialog(items, folder) {
     ],
     line, submit: "Delete", isDestructive: true,
     run: async signal => {
-      await asking.run(answer => workThrough(names, {done, progress, signal},
+      await asking.run(answer => workThrough("rm", names, {done, progress, signal, partOf},
         name => isFolder(name) ? remove("folder", {path: name, ...answer}, signal) : deleteFile(name, answer)));
       refresh();
       notify(`Deleted ${isOne ? names[0] : subjectOf(names)}.`, {line: line && line()});

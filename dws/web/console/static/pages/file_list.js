@@ -8,6 +8,7 @@ import {BUTTONS, DATE, NUMBER, pagedTable} from "../lists.js";
 import {hrefOf, isFolder, visible} from "../routing.js";
 import {Selection} from "../selection.js";
 import {actions, button, el, fill, link, message, select} from "../ui.js";
+import {selectedNames} from "../visits.js";
 import {date, hasVisitors} from "../wording.js";
 import {copyPublicUrl, deleteDialog, download, downloadSelection, shareDialog} from "./file_actions.js";
 import {moveDialog, renameDialog} from "./moving.js";
@@ -19,7 +20,7 @@ const ORDERS = [["name", "A to Z"], ["-name", "Z to A"], ["-size", "Largest firs
 export function fileList(session, view, listing, empty) {
   const {first: folder, source, sort, whyUnsorted} = listing, summary = el("span", {role: "status"}), buttons = actions();
   let hasMore = false;
-  const selection = new Selection(items => {
+  const selection = new Selection(selectedNames(source.site), items => {
     const isPartial = hasMore && selection.all.checked;
     fill(summary, items.length ? `${items.length.toLocaleString("en")} selected${isPartial ? " (only the rows shown)" : ""}` : "Select all");
     fill(buttons, items.length ? selectionButtons(session, outermost(items), folder, source) : [

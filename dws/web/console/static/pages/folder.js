@@ -6,7 +6,7 @@ import {openDialog} from "../dialog.js";
 import {loader} from "../lists.js";
 import {acceptDrops, chooseFiles} from "../picking.js";
 import {hrefOf, isValidPath} from "../routing.js";
-import {actions, button, card, command, el, field, fill, heading, input, link, linkButton, message, note, notify} from "../ui.js";
+import {actions, button, card, command, el, field, fill, heading, input, link, linkButton, message, note, notify, notifyOfError} from "../ui.js";
 import {startUpload} from "../upload_panel.js";
 import {visibility} from "./buckets.js";
 import {fileList} from "./file_list.js";
@@ -18,7 +18,7 @@ import {crumbsOf, loadListing, mayDeploy, maySeeSite, sourceOf, titleOf} from ".
 export function folderPage({session, parameters: view, signal}) {
   const source = sourceOf(view), buttons = actions();
   let folder = null;
-  const upload = picked => uploadTo(folder, source, picked, signal).catch(error => signal.aborted || notify(error.message, {tone: "bad"}));
+  const upload = picked => uploadTo(folder, source, picked, signal).catch(error => signal.aborted || notifyOfError(error));
   const content = loader(() => loadListing(view, source), async listing => {
     const cards = source.site ? releaseCard(session, view, listing) : await currentFiles(session, view, listing);
     if (!folder) fill(buttons, buttonsFor(listing.first, source, upload));
@@ -54,7 +54,7 @@ async function currentFiles(session, view, stored) {
   const inner = sites.filter(each => each.release && each.site !== folder.path && each.site.startsWith(folder.path)).map(each => each.site);
   const first = {...folder, folders: folder.folders.filter(each => !inner.includes(each))};
   return [
-    loader(() => loadListing(view, liveSource(folder)), listing => releaseCard(session, view, listing)),
+    releaseCard(session, view, await loadListing(view, liveSource(folder))),
     inner.length > 0 && card("Other sites in this folder", null, actions(inner.map(path => link(path, "files", {path})))),
     (first.folders.length || first.files.length || first.cursor) && card("Stored files that visitors do not see", null,
       note("They were stored without a deploy, and the live release hides them. To publish one, download it and upload it here."), listOf({...stored, first})),
@@ -86,11 +86,11 @@ const buttonsFor = (folder, source, upload) => [
   ],
 ];
 
-function searchForm(view) {
+export function searchForm(view, page = "files") {
   const box = input("search", {type: "search", value: view.search, placeholder: "Part of a name", "aria-label": "Search this folder and its subfolders"});
   const onsubmit = event => {
     event.preventDefault();
-    location.hash = hrefOf("files", {...view, search: box.value.trim()});
+    location.hash = hrefOf(page, {...view, search: event.target.elements.search.value.trim()});
   };
   return el("form", {class: "inline search", role: "search", onsubmit}, box, el("button", {type: "submit"}, "Search"));
 }

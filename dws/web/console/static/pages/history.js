@@ -7,10 +7,11 @@ import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, NUMBER, changeList, loader, pagedTable, table} from "../lists.js";
 import {baseName, refresh} from "../routing.js";
-import {actions, button, card, command, crumbsTo, el, field, heading, input, link, linkButton, message, note, notify, warnings} from "../ui.js";
+import {actions, button, card, command, crumbsTo, el, field, fill, heading, input, link, linkButton, message, note, notify, notifyOfError, sub, warnings} from "../ui.js";
 import {exactDate, files, hasHistory, historyText, recoveryText} from "../wording.js";
 import {NO_FOLDERS, folderLabel} from "./buckets.js";
 import {restoreDialog} from "./file_actions.js";
+import {searchForm} from "./folder.js";
 
 const COLUMNS = ["File", ["Size", NUMBER], ["Deleted", DATE], BUTTONS];
 const ACTIONS = {
@@ -19,6 +20,7 @@ const ACTIONS = {
 };
 // The history resolves microseconds.
 const TICK_S = 1e-6;
+const PAGE_ENTRIES = 100;
 
 export const historyPage = context => context.parameters.path ? folderHistory(context) : bucketChoice();
 
@@ -31,27 +33,66 @@ function bucketChoice() {
   ];
 }
 
-function folderHistory({session, parameters: {path}}) {
-  const load = cursor => get("deleted", {path, cursor});
-  const content = loader(load, first => {
-    const {folder} = first, rowsOf = page => page.files.map(file => deletedRow(file, folder));
+function folderHistory({session, parameters: view, signal}) {
+  const {path} = view, buttons = actions(view.until && linkButton("All deletions", "history", {path}), linkButton("Open folder", "files", {path}));
+  const title = heading(`History of ${baseName(path) || "all files"}`, {crumbs: crumbsTo(path, session, ["History", "history"]), buttons});
+  return [title, view.until ? filesOfAction(view) : deletions(view, signal)];
+}
+
+function deletions({path, search}, signal) {
+  const progress = note(), stop = new AbortController();
+  const load = last => newestDeletions({path, contains: search, ...last}, signal, stop.signal, () => {
+    if (!progress.firstChild) fill(progress, "This folder has many deleted files, so the search takes a while. ", button("Show what was found", () => stop.abort(), "quiet"));
+  }).finally(() => fill(progress));
+  return [progress, loader(load, first => {
+    const {folder} = first, rowsOf = page => page.deletions.map(each => deletionRow(each, folder));
+    const empty = search ? `No deleted file in this folder has “${search}” in its path.` : "The history has no deleted files in this folder.";
     return [
       hasHistory(folder) || path === "/" ? card("Restore this folder to a time", null, timeForm(folder))
         : message("warn", "This folder keeps no history. An administrator can turn it on in the bucket's settings."),
-      card("Deleted files", null, pagedTable(COLUMNS, first, load, rowsOf, "The history has no deleted files in this folder."),
-        command(dws("history", path))),
+      card("Deleted files", searchForm({path, search}, "history"),
+        first.isPartial && message("warn", "Only a part of this folder was searched. Open a subfolder's history to search less."),
+        pagedTable(COLUMNS, first, load, rowsOf, empty), command(dws("history", path))),
     ];
-  });
-  const buttons = actions(linkButton("Open folder", "files", {path}));
-  return [heading(`History of ${baseName(path) || "all files"}`, {crumbs: crumbsTo(path, session, ["History", "history"]), buttons}), content];
+  })];
 }
 
-const deletedRow = (file, folder) => [
-  link(file.name.slice(folder.path.length), "files", {name: file.name}), bytes(file.size_bytes), exactDate(file.current_until),
-  folder.may_write && actions(
-    button("Restore", () => restoreDialog(file), "quiet", file.name),
-    button("Restore folder to before this", () => undoDialog(folder, file.current_until - TICK_S), "quiet", `deletion of ${file.name}`)),
-];
+// Each request searches one part of the folder, in the order of names. Only the newest results are kept.
+async function newestDeletions(query, leaving, stopping, onSlow) {
+  let newest = [], part = {};
+  do {
+    leaving.throwIfAborted();
+    if (part.cursor) onSlow();
+    part = await get("deletions", {...query, cursor: part.cursor});
+    for (const found of part.deletions) {
+      const same = !query.contains && newest.find(each => each.at === found.at);
+      if (same) Object.assign(same, {files: same.files + found.files, size_bytes: same.size_bytes + found.size_bytes});
+      else newest.push(found);
+    }
+    newest = newest.sort((a, b) => b.at - a.at).slice(0, PAGE_ENTRIES);
+  } while (part.cursor && !stopping.aborted);
+  const last = newest[PAGE_ENTRIES - 1];
+  return {folder: part.folder, deletions: newest, isPartial: Boolean(part.cursor), cursor: last && {until: last.at, after: query.contains && last.first.name}};
+}
+
+function filesOfAction({path, since, until}) {
+  const load = cursor => get("deleted", {path, since, until, cursor});
+  const row = (file, folder) => [fileLink(file, folder), bytes(file.size_bytes), exactDate(file.current_until), folder.may_write && actions(restoreButton(file))];
+  return loader(load, first => card(`Deleted on ${exactDate(since)}`, null,
+    pagedTable(COLUMNS, first, load, page => page.files.map(file => row(file, first.folder)), "None of these files is still deleted.")));
+}
+
+const fileLink = (file, folder) => link(file.name.slice(folder.path.length), "files", {name: file.name});
+const restoreButton = file => button("Restore", () => restoreDialog(file), "quiet", file.name);
+
+function deletionRow({first, files: count, started_at: since, ended_at: until, ...deletion}, folder) {
+  const others = count > 1 && link(`and ${(count - 1).toLocaleString("en")} more`, "history", {path: folder.path, since, until});
+  return [
+    [fileLink(first, folder), others && [" ", others], sub(deletion.is_move && "renamed or moved")], bytes(deletion.size_bytes), exactDate(deletion.at),
+    folder.may_write && actions(!others && restoreButton(first),
+      button("Restore folder to before this", () => undoDialog(folder, since - TICK_S), "quiet", `deletion of ${first.name}`)),
+  ];
+}
 
 function timeForm(folder) {
   const tenMinutesAgo = new Date(Date.now() - 600_000);
@@ -59,7 +100,7 @@ function timeForm(folder) {
   const time = input("time", {type: "datetime-local", step: "1", required: true, value: local});
   const onsubmit = event => {
     event.preventDefault();
-    undoDialog(folder, new Date(time.value) / 1000).catch(error => notify(error.message, {tone: "bad"}));
+    undoDialog(folder, new Date(time.value) / 1000).catch(notifyOfError);
   };
   return el("form", {class: "stack", onsubmit},
     note("Deleted and replaced files come back, and files that were added since are deleted. You see the changes first."),

@@ -12,7 +12,7 @@ import {keyRequestsButton} from "./requests.js";
 
 const COLUMNS = ["Key", "State", "Grants", ["Expires", DATE], ["Last used", DATE], BUTTONS];
 const GRANTS = {read: "May read", objects: "May read, upload and delete", write: "May also change settings and locks", deploy: "May deploy and roll back"};
-const HINTS = {objects: "--objects: recommended for applications.", write: "--write: includes reading, uploading, deleting, and making a bucket public."};
+const HINTS = {objects: "Recommended for applications. Separate folders with commas.", write: "This includes reading, uploading, deleting, and making a bucket public."};
 const LIFETIMES = [1, 30, 90, 365].map(days => days * DAY_S);
 const THEFT_AGES = [1, 7, 30].map(days => days * DAY_S);
 
@@ -44,12 +44,17 @@ function row(key, session) {
   ];
 }
 
+// A comma or a semicolon separates folders, except within a subfolder's name, as in /staff/Smith, Ann/.
+const foldersIn = typed => typed.split(/\n|[,;\s]\s*(?=\/)|(?<=\/)\s*[,;]/)
+  .flatMap(each => /^\s*\/[^,;/]+\/.*\/\s*$/.test(each) ? each : each.split(/[,;]/))
+  .flatMap(each => each.includes("/") ? each.trim() : each.split(/\s+/)).filter(Boolean);
+
 function createDialog() {
   const name = input("name", {required: true}), admin = input("admin", {type: "checkbox"});
   const noDelete = input("no_delete", {type: "checkbox"}), noList = input("no_list", {type: "checkbox"});
   const boxes = Object.keys(GRANTS).map(verb => el("textarea", {name: verb, rows: "1", placeholder: "/shop/", spellcheck: "false", autocapitalize: "off"}));
   const lifetime = select("lifetime", [...LIFETIMES.map(each => [each, period(each)]), [0, "until it is revoked"]], 90 * DAY_S);
-  const grants = () => boxes.map(box => [box.name, box.value.split(/\n|[,;\s]\s*(?=\/)/).map(each => each.trim()).filter(Boolean)]);
+  const grants = () => boxes.map(box => [box.name, foldersIn(box.value)]);
   const line = () => dws("access-key", "create", name.value.trim() || "NAME", admin.checked && "--admin",
     grants().flatMap(([verb, prefixes]) => prefixes.map(prefix => [`--${verb}`, prefix])),
     noDelete.checked && "--no-delete", noList.checked && "--no-list",

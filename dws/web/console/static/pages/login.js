@@ -1,6 +1,7 @@
 // The form that asks for an access key.
 
 import {open, saveToken, urlOf} from "../api.js";
+import {inFormWords} from "../error_wording.js";
 import {command, el, field, fill, input, message, note} from "../ui.js";
 
 const TOKEN = /dwskey:[^\s:]+:\S+/;
@@ -8,7 +9,7 @@ const TOKEN = /dwskey:[^\s:]+:\S+/;
 export function loginPage(signOutReason, onSignedIn) {
   const id = input("username", {autocomplete: "username"});
   const secret = input("password", {type: "password", autocomplete: "current-password"});
-  const outcome = el("div", {}, signOutReason && message("bad", `You were signed out, because ${signOutReason}.`));
+  const outcome = el("div", {}, signOutReason && message("warn", inFormWords(signOutReason)));
   const onsubmit = async event => {
     event.preventDefault();
     try {

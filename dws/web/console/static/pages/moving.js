@@ -76,7 +76,7 @@ function openMoveDialog(verb, names, source, box, body, targetOf) {
       const targets = checkedTargets(), target = targetOf(names[0]);
       const allowed = {allow_unseen: false, ...Object.fromEntries(options().map(each => [each, true]))};
       try {
-        await workThrough([...targets.keys()], {done, progress, signal}, async name => {
+        await workThrough("mv", [...targets.keys()], {done, progress, signal}, async name => {
           const {warnings} = await post("moves", {source: name, target: targets.get(name), ...allowed});
           if (warnings) warning = ` Note that ${warnings[0]}.`;
         });

@@ -3,7 +3,7 @@
 import {get} from "../api.js";
 import {bytes} from "../dashboard/format.js";
 import {loader} from "../lists.js";
-import {actions, button, card, fill, heading, link, linkButton, message, note, siteLink} from "../ui.js";
+import {actions, button, card, fill, heading, link, linkButton, message, note, siteLink, text} from "../ui.js";
 import {files} from "../wording.js";
 import {deployZone} from "./deploy.js";
 import {domainsCard} from "./domains.js";
@@ -17,6 +17,13 @@ import {trafficCard} from "./traffic.js";
 export function sitePage({session, parameters, signal}) {
   const buttons = actions();
   const content = loader(() => get("site", {site: parameters.site}), site => {
+    if (!site.exists) {
+      return [
+        message("warn", text(`There is no site at ${site.site}. It has no files, releases or domains. `), link("Show all sites", "sites")),
+        site.may_deploy && card("Deploy", null, deployZone(session, site.site, signal)),
+        session.is_admin && domainsCard(session, site),
+      ];
+    }
     fill(buttons, deleteSiteButton(site), site.is_reachable && site.url && siteLink("Visit site", site.url, "button"));
     return [
       !site.is_reachable && message("warn", "Visitors cannot open this site or its previews yet, because it is private and has no domain. ",

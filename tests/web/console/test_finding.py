@@ -1,0 +1,234 @@
+"""Finding deleted and renamed files, and actions that are stopped or lose a response, in Chromium."""
+
+import time
+
+import pytest
+from selenium.webdriver.common.action_chains import ActionChains
+
+from dws.primitives.grouping import grouped
+from dws.protocol.limits import BATCH_MAX_PAGES
+from tests.web.console.api_client import Api, stored, tree
+from tests.web.console.browser import until
+
+pytestmark = pytest.mark.slow
+
+#: Holds back the requests whose method and URL match, after the first few, until `release()` is called.
+HOLD = """
+let [pattern, free] = arguments;
+const gate = new Promise(resolve => window.release = resolve), real = fetch;
+fetch = async (url, options) => {
+    if (`${options.method} ${url}`.match(pattern) && free-- <= 0) await (window.isHeld = gate);
+    return real(url, options);
+};
+"""
+#: Lets the first upload arrive, and reports a lost connection instead of its response.
+LOSE_RESPONSE = """
+const send = XMLHttpRequest.prototype.send;
+XMLHttpRequest.prototype.send = function (body) {
+    XMLHttpRequest.prototype.send = send;
+    this.onload = () => window.fail = this.onerror;
+    send.call(this, body);
+};
+"""
+HOLD_UPLOAD = """
+const send = XMLHttpRequest.prototype.send;
+XMLHttpRequest.prototype.send = function (body) { window.release = () => send.call(this, body); };
+"""
+
+
+@pytest.fixture
+def page(console, customer):
+    console.sign_in(customer)
+    return console
+
+
+def put_empty(client, names):
+    for batch in grouped(names, BATCH_MAX_PAGES):
+        client.put(dict.fromkeys(batch, b""))
+
+
+def test_deleted_selection_is_one_entry_and_is_undone_whole(page, client, bucket):
+    files = {"a": b"a", "b": b"b", "old/c": b"c", "stays": b"s"}
+    client.put({bucket + name: it for name, it in (files | {"earlier": b"e"}).items()})
+    page.go("files", path=bucket)
+    for name in ("a", "b", "old/"):
+        page.click(f"Select {name}")
+    client.remove([f"{bucket}earlier"])
+    page.click("Delete the selection")
+    page.confirm("Delete")
+    page.sees("Deleted 3 items")
+    page.go("history", path=bucket)
+    assert page.rows("Deleted files") == ["a and 2 more", "earlier"]
+    page.photograph("deletions")
+    page.click("and 2 more")
+    page.sees("old/c", "All deletions")
+    assert "earlier" not in page.text
+    page.photograph("one-deletion")
+    page.go("history", path=bucket, search="OLD/")
+    assert page.rows("Deleted files") == ["old/c"]
+    page.click(f"Restore folder to before this deletion of {bucket}old/c")
+    page.confirm("Restore folder")
+    page.sees("Undo this")
+    assert stored(client, bucket) == files
+
+
+def test_deletion_in_several_batches_is_one_entry_and_can_be_searched(page, cluster, client, bucket):
+    names = [f"{bucket}old/{number:04}" for number in range(BATCH_MAX_PAGES + 50)]
+    put_empty(client, [*names, f"{bucket}zebra"])
+    cluster.command("rm", "-r", "--yes", f"{bucket}old/")
+    client.remove([f"{bucket}zebra"])
+    page.go("history", path=bucket)
+    assert page.rows("Deleted files") == ["zebra", f"old/0000 and {len(names) - 1:,} more"]
+    page.type("search", "old/00\n")
+    page.click("Show more")
+    until(lambda: not page.all(".more *"), "the list is complete")
+    assert page.rows("Deleted files") == [f"old/{number:04}" for number in range(100)]
+    page.click(f"Restore folder to before this deletion of {bucket}old/0099")
+    page.sees(f"brings back {len(names) + 1:,} files")
+
+
+@pytest.mark.release
+def test_search_of_many_deleted_files_is_split_into_requests(page, cluster, client, customer, bucket):
+    put_empty(client, [*(f"{bucket}old/{number:05}" for number in range(12_000)), f"{bucket}zebra"])
+    api = Api(cluster.console, customer.token)
+    api.ok("DELETE", "folder", path=f"{bucket}old/")
+    client.remove([f"{bucket}zebra"])
+    assert api.ok("GET", "deletions", path=bucket)["cursor"]
+    page.go("history", path=bucket)
+    assert page.rows("Deleted files") == ["zebra", "old/00000 and 11,999 more"]
+
+
+def test_renamed_file_leads_to_its_earlier_versions(page, cluster, client, bucket):
+    for content in (b"draft", b"final"):
+        client.put({f"{bucket}in/a.txt": content})
+    cluster.command("mv", f"{bucket}in/", f"{bucket}out/")
+    page.go("files", name=f"{bucket}out/a.txt")
+    page.sees(f"this file was called {bucket}in/a.txt")
+    page.photograph("renamed")
+    page.click("Show its earlier versions")
+    page.sees("This file was deleted or moved on")
+    assert len(page.rows("Versions")) == 2
+    page.go("history", path=bucket)
+    page.click(f"Restore folder to before this deletion of {bucket}in/a.txt")
+    page.sees("brings back 1 file, reverts 0 files and deletes 1 file")
+    narrow = client.create_access_key(f"out-{bucket[1:-1]}", read=[f"{bucket}out/"])
+    versions = Api(cluster.console, narrow.token).ok("GET", "versions", name=f"{bucket}out/a.txt")
+    assert versions["former_names"] == []
+
+
+def test_cancel_asks_before_it_stops_a_deletion_and_says_what_was_deleted(page, client, bucket):
+    client.put({bucket + name: b"x" for name in "abcd"})
+    page.go("files", path=bucket)
+    page.script(HOLD, "^DELETE", 1)
+    page.click("Select all")
+    page.click("Delete the selection")
+    page.confirm("Delete")
+    until(lambda: page.script("return Boolean(window.isHeld)"), "the second file is being deleted")
+    page.click("Cancel")
+    page.click("Keep going")
+    page.click("Cancel")
+    page.photograph("stop")
+    page.click("Stop")
+    until(lambda: not page.all("dialog"), "the dialogs are closed")
+    page.script("release()")
+    page.sees("Stopped after deleting 2 of 4 files")
+    until(lambda: page.rows("Contents") == ["c", "d"], "the list is current")
+    assert list(stored(client, bucket)) == ["c", "d"]
+
+
+def test_sign_out_asks_before_it_drops_an_upload_and_names_the_file(page, bucket, tmp_path):
+    page.go("files", path=bucket)
+    page.script(HOLD_UPLOAD)
+    page.drop(tree(tmp_path / "local", {"film": b"x"}) / "film")
+    page.sees("Uploading 1 file")
+    page.click("Sign out")
+    page.photograph("sign-out")
+    page.dismiss("Stay signed in")
+    page.click("Sign out")
+    page.confirm("Stop and sign out")
+    page.sees("Access key id", f"after uploading 0 of 1 file. Not finished: {bucket}film")
+
+
+@pytest.mark.parametrize("is_replaced", [False, pytest.param(True, marks=pytest.mark.release)])
+def test_upload_whose_response_was_lost_clashes_only_with_other_content(
+    page, client, bucket, tmp_path, is_replaced
+):
+    page.go("files", path=bucket)
+    page.script(LOSE_RESPONSE)
+    page.drop(tree(tmp_path / "local", {"a": b"mine" * 500_000}) / "a")
+    until(lambda: page.script("return Boolean(window.fail)"), "the file has arrived")
+    if is_replaced:
+        client.put({f"{bucket}a": b"mine" * 499_999 + b"hers"})
+    page.script("fail()")
+    page.sees("Already exists" if is_replaced else "Uploaded 1 of 1 file")
+
+
+def test_background_upload_keeps_the_selection_and_the_search_text(page, client, bucket, tmp_path):
+    client.put({f"{bucket}b": b"b", f"{bucket}c": b"c"})
+    page.go("files", path=bucket)
+    page.script(HOLD_UPLOAD)
+    page.drop(tree(tmp_path / "local", {"a": b"a"}) / "a")
+    page.click("Select b")
+    page.click("Select c")
+    page.type("search", "half")
+    client.remove([f"{bucket}c"])
+    until(lambda: page.script("return Boolean(window.release)"), "the upload has begun")
+    page.script("release()")
+    until(lambda: page.rows("Contents") == ["a", "b"], "the list is reloaded")
+    page.press(" typed")
+    assert page.control("search").get_property("value") == "half typed"
+    assert [it.accessible_name for it in page.all("tbody :checked")] == ["Select b"]
+
+
+def test_double_click_opens_one_dialog(page, client, bucket):
+    client.put({f"{bucket}old/a": b"a"})
+    page.go("files", path=bucket)
+    page.script(HOLD, "folder-size", 0)
+    ActionChains(page.driver).double_click(page.all("[aria-label='Delete old/']")[0]).perform()
+    page.script("release()")
+    page.sees("This deletes 1 file")
+    page.script("arguments[0].dispatchEvent(new MouseEvent('click', {detail: 2, cancelable: true}))",
+                page.all("dialog .danger")[0])  # fmt: skip
+    assert not page.all("dialog[aria-busy]")
+    page.dismiss()
+
+
+def test_key_form_splits_folders_and_its_errors_name_its_fields(console, cluster, client, bucket):
+    console.sign_in(cluster.admin_key)
+    console.go("access")
+    console.click("Create key")
+    console.type("name", f"two-{bucket[1:-1]}")
+    console.type("read", "data, other\n/staff/Smith, Ann/,logs")
+    console.type("deploy", bucket)
+    console.control("no_delete").click()
+    console.confirm("Create")
+    console.sees("“May not delete” cannot be combined with “May deploy and roll back in these folders”")
+    console.photograph("key-error")
+    console.control("no_delete").click()
+    console.confirm("Create")
+    console.sees("Save the secret now")
+    [key] = [it.key for it in client.access_keys() if it.key.name == f"two-{bucket[1:-1]}"]
+    assert set(key.read) == {"/data/", "/other/", "/staff/Smith, Ann/", "/logs/"}
+
+
+def test_errors_give_local_times(page, bucket):
+    page.devtools("Emulation.setTimezoneOverride", timezoneId="Asia/Tokyo")
+    try:
+        page.driver.refresh()
+        page.sees("Sign out")
+        page.go("history", path=bucket)
+        before = time.time()
+        page.click("Preview changes")
+        [error] = until(lambda: page.all("#notice .bad"), "the time before the bucket's creation is refused")
+    finally:
+        page.devtools("Emulation.setTimezoneOverride", timezoneId="")
+    times = [time.strftime(", %H:%M", time.gmtime(before + 9 * 3600 - age_s)) for age_s in range(0, 300, 30)]
+    assert "UTC" not in error.text and any(it in error.text for it in times), error.text
+
+
+def test_missing_site_or_file_says_so(page, bucket):
+    page.go("sites", site=f"{bucket}typo/")
+    page.sees(f"There is no site at {bucket}typo/")
+    page.photograph("missing-site")
+    page.go("files", name=f"{bucket}typo")
+    page.sees("There is no file of this name")
