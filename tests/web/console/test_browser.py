@@ -301,7 +301,7 @@ def test_user_can_restore_a_version_a_deleted_file_and_a_folder(signed_in, clien
 
     client.remove([f"{bucket}b", bucket + NASTY])
     console.go("history", path=bucket)
-    console.click(f"Restore folder to before this deletion of {bucket}b")
+    console.click(f"Restore folder to before this deletion of {bucket}{NASTY}")
     console.confirm("Restore folder")
     console.sees("Undo this")
     assert stored(client, bucket) == before

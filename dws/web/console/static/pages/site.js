@@ -17,24 +17,16 @@ import {trafficCard} from "./traffic.js";
 export function sitePage({session, parameters, signal}) {
   const buttons = actions();
   const content = loader(() => get("site", {site: parameters.site}), site => {
-    if (!site.exists) {
-      return [
-        message("warn", text(`There is no site at ${site.site}. It has no files, releases or domains. `), link("Show all sites", "sites")),
-        site.may_deploy && card("Deploy", null, deployZone(session, site.site, signal)),
-        session.is_admin && domainsCard(session, site),
-      ];
-    }
-    fill(buttons, deleteSiteButton(site), site.is_reachable && site.url && siteLink("Visit site", site.url, "button"));
+    fill(buttons, site.exists && [deleteSiteButton(site), site.is_reachable && site.url && siteLink("Visit site", site.url, "button")]);
     return [
+      !site.exists && message("warn", text(`There is no site at ${site.site}. It has no files, releases or domains. `), link("Show all sites", "sites")),
       !site.is_reachable && message("warn", "Visitors cannot open this site or its previews yet, because it is private and has no domain. ",
         session.is_admin ? "Add a domain below, or make its bucket public." : "Ask your administrator to add a domain."),
-      filesCard(site),
-      releasesCard(site),
+      site.exists && [filesCard(site), releasesCard(site)],
       site.may_deploy && card("Deploy", null, deployZone(session, site.site, signal)),
       passwordsCard(site.site, {isSite: true}),
       domainsCard(session, site),
-      trafficCard(site.site),
-      siteRequestsCard(session, site.site),
+      site.exists && [trafficCard(site.site), siteRequestsCard(session, site.site)],
     ];
   });
   return [heading(parameters.site, {crumbs: link("Sites", "sites"), buttons}), content];
