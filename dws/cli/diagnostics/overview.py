@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from dws.cli import output
 from dws.cli.gateway_reports import fetch_quick_checks
 from dws.cli.session import Session
-from dws.doctor.contents import Sites, contents_of, read_sites
+from dws.doctor.contents import Sites, cluster_space, contents_of, read_sites
 from dws.doctor.diagnosis import QUICK, Checks
 from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.findings import is_unchecked
@@ -19,7 +19,7 @@ from dws.protocol.capacity import Space
 from dws.protocol.messages import DEAD, JOINING, ClusterStatus, ServerStatus
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
-from dws.tenancy.space import breakdown_text, remedy_of
+from dws.tenancy.space import largest_part
 
 _SPACE_HEADINGS: Final = (">used", ">metadata", ">free")
 _SITES_LISTED: Final = 5
@@ -125,17 +125,18 @@ def _contents_lines(status: ClusterStatus, sites: Sites | str) -> Iterator[str]:
         yield f"files     {files}"
         yield f"sites     {', '.join(contents.sites[:_SITES_LISTED]) or 'none'}{more}"
     copies = output.counted(status.copies, "copy")
-    yield f"space     {output.bytes_text(contents.free_bytes)} left for files, with {copies} of each"
+    terms = f"; {contents.obstacle}" if contents.obstacle else f", with {copies} of each"
+    yield f"space     {output.bytes_text(contents.free_bytes)} left for files{terms}"
     yield from space_lines(status)
 
 
 def space_lines(status: ClusterStatus) -> Iterator[str]:
     """Yield the lines that say what takes the space, unless nothing does."""
-    remedy = remedy_of(status.space, is_for_disks=True)
-    if remedy or status.space.metadata_bytes:
-        yield f"used by   {breakdown_text(status.space)}"
-    if remedy:
-        yield f"to free   {remedy}"
+    space = cluster_space(status)
+    if space["remedy"] or largest_part(status.space) or status.space.metadata_bytes:
+        yield f"used by   {space['text']}"
+    if space["remedy"]:
+        yield f"to free   {space['remedy']}"
 
 
 def _problem_lines(report: DoctorReport | str) -> Iterator[str]:

@@ -105,10 +105,15 @@ def cluster_space_findings(status: ClusterStatus, live: Sequence[ServerStatus]) 
         yield problem("uploads-refused", "cluster", text + _stores_text(status), remedy)
 
 
+def is_short_of_space(status: ClusterStatus) -> bool:
+    """Return True if a web server is nearly full or soon will be, or if an upload has not fit."""
+    is_short = any(_is_low(it) or _is_filling(it) or it.refused_bytes for it in status.servers)
+    return is_short or status.refused_bytes > 0
+
+
 def is_filled_by_history(status: ClusterStatus) -> bool:
     """Return True if a web server is short of space, and purging kept versions would help."""
-    is_short = any(_is_low(it) or _is_filling(it) or it.refused_bytes for it in status.servers)
-    return _has_much_history(status) and (is_short or status.refused_bytes > 0)
+    return _has_much_history(status) and is_short_of_space(status)
 
 
 def history_finding(status: ClusterStatus, kept: Mapping[str, int]) -> Finding:

@@ -10,6 +10,7 @@ from dws.cli.diagnostics.overview import Inspection, Inspector, overview_text
 from dws.doctor.contents import Sites
 from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.findings import Diagnosis, notice, problem
+from dws.protocol.messages import SpaceUse
 from tests.doctor.rules.test_cluster import server, status
 from tests.support.launcher.launch import launch
 from tests.support.waiting import until
@@ -35,6 +36,21 @@ def report(problems=(), notices=()):
 )
 def test_overview_shows_what_is_known_and_names_what_is_not(sites, checks, expected):
     assert expected in overview_text(status(files=7, file_bytes=20), Inspection(sites, checks), [])
+
+
+@pytest.mark.parametrize(
+    ("second", "free_bytes", "expected", "advises"),
+    [
+        ("alive", 69 << 30, "69.0 GiB left for files, with 2 copies of each", False),
+        ("dead", 69 << 30, "69.0 GiB left for files; uploads fail, because each file needs 2 disks, and web-2"
+            " is down", False),
+        ("alive", 1, "1 B left for files", True),
+    ],
+)  # fmt: skip
+def test_overview_advises_a_deletion_only_if_space_is_short(second, free_bytes, expected, advises):
+    servers = (server(number, it, bytes_free=free_bytes) for number, it in ((1, "alive"), (2, second)))
+    text = overview_text(status(*servers, space=SpaceUse(5, 500)), Inspection(Sites(), report()), [])
+    assert expected in text and ("--erase" in text) == advises
 
 
 def test_watch_inspects_again_when_a_node_changes_its_state(monkeypatch):

@@ -17,6 +17,6 @@ def test_customer_and_admin_see_unfinished_uploads(console, client, customer, bu
     console.photograph("space")
     console.sign_in(client.create_access_key(f"admin-{name}", admin=True))
     console.go("cluster")
-    console.sees("Used by", "unfinished uploads", "To free space")
+    console.sees("Used by", "unfinished uploads")
     console.photograph("cluster-space")
     client.remove(list(pages))

@@ -57,7 +57,7 @@ function usage({size_bytes: sizeBytes, quota_bytes: quotaBytes, space}, session)
   // The file list explains a bucket that has mostly files, so that one needs advice only when it is full.
   const parts = [
     sizeBytes > space.file_bytes && sub(space.text),
-    (share >= .9 || sizeBytes > 2 * space.file_bytes) && sub(`To free space, ${session.is_admin ? "" : "an admin can "}${space.remedy}`),
+    (share >= .9 || 2 * space.upload_bytes > sizeBytes) && sub(`To free space, ${session.is_admin ? "" : "an admin can "}${space.remedy}`),
   ];
   if (!quotaBytes) return [`${bytes(sizeBytes)}, no quota`, parts];
   const filled = el("i", {class: share >= .9 && "full"});
