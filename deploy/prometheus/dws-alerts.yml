@@ -21,6 +21,15 @@ groups:
           summary: "{{ $labels.front_end }} at {{ $labels.url }} on {{ $labels.machine }} is dead or cannot serve"
           description: Run dws doctor. If it is permanently gone, use dws host remove or dws node forget.
 
+      - alert: DwsRequestsFailing
+        expr: max without (instance, front_end) (dws_requests_failing) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The requests for {{ $labels.name }} fail"
+          description: Run dws doctor, and dws logs --status 5xx.
+
       - alert: DwsS3Errors
         expr: >-
           sum without (operation, status) (rate(dws_s3_requests_total{status=~"5..",status!="501"}[5m]))

@@ -127,5 +127,5 @@ def _status(entry: _Entry, now: float) -> FrontEndStatus:
     return FrontEndStatus(
         beat.name, beat.role, beat.host, beat.url, beat.services, beat.dws_version, state,
         max(0.0, now - entry.heard_at), beat.trouble if state == ALIVE else "", beat.reserved_hosts,
-        beat.host_id, beat.proxies if state == ALIVE else (),
+        beat.host_id, beat.proxies if state == ALIVE else (), beat.failures if state == ALIVE else (),
     )  # fmt: skip

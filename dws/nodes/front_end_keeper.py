@@ -101,4 +101,6 @@ class FrontEndKeeper:
 
 def _lasting(listed: list[FrontEndStatus]) -> list[FrontEndStatus]:
     """Return the statuses without the fields that may change with every heartbeat."""
-    return [msgspec.structs.replace(each, last_beat_age_s=0.0, trouble="", proxies=()) for each in listed]
+    return [
+        msgspec.structs.replace(it, last_beat_age_s=0, trouble="", proxies=(), failures=()) for it in listed
+    ]

@@ -112,6 +112,8 @@ FRONT_ENDS_MAX: Final = 256
 PROXIES_MAX: Final = 256
 UPSTREAMS_MAX: Final = 16
 UPSTREAM_TEXT_MAX: Final = 200
+#: The domains, buckets, apps and upstreams whose failed requests a front end tracks and reports.
+FAILURES_MAX: Final = 128
 ERROR_PAGE_MAX_BYTES: Final = 64 * KIB
 #: How long a proxy waits for a response by default. Long polls and Git pushes take minutes.
 PROXY_TIMEOUT_S: Final = 3600.0

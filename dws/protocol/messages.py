@@ -24,6 +24,7 @@ from dws.protocol.limits import (
     CONTENT_TYPE_MAX,
     EPOCH_BITS,
     EXTRA_MAX_BYTES,
+    FAILURES_MAX,
     FETCH_MAX_PAGES,
     FRONT_ENDS_MAX,
     HELD_MAX_FOLDERS,
@@ -991,6 +992,15 @@ class ProxyReport(_Value, frozen=True):
     upstreams: Annotated[tuple[UpstreamReport, ...], Meta(max_length=UPSTREAMS_MAX)]
 
 
+class FailureReport(_Value, frozen=True):
+    """A front end's verdict that the requests for something fail."""
+
+    kind: Text  # `domain`, `proxy`, `app`, or a bucket's `reads` or `writes`
+    name: Text  # `/` stands for all files outside the buckets
+    text: Text
+
+
+FailureReports = Annotated[tuple[FailureReport, ...], Meta(max_length=FAILURES_MAX)]
 ProxyReports = Annotated[tuple[ProxyReport, ...], Meta(max_length=PROXIES_MAX)]
 #: The states of an upstream.
 UP, DOWN, FORBIDDEN, UNKNOWN = "up", "down", "forbidden", "unknown"
@@ -1012,6 +1022,7 @@ class FrontEndStatus(_Message):
     reserved_hosts: ReservedHosts = ()
     host_id: Text = ""
     proxies: ProxyReports = ()
+    failures: FailureReports = ()
 
     @property
     def is_down(self) -> bool:
@@ -2071,6 +2082,7 @@ class FrontEndBeat(_Message, tag="front-end-beat"):
     is_stopping: bool = False
     host_id: Text = ""  # the id of its host, if it is the gateway of `dws host run`
     proxies: ProxyReports = ()
+    failures: FailureReports = ()
 
 
 # -- codecs --------------------------------------------------------------------------------

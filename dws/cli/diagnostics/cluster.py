@@ -17,6 +17,7 @@ from dws.cli.session import Session, client_command
 from dws.client.tunnel import GATEWAYS_BALANCER
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
+from dws.doctor.contents import cluster_space
 from dws.doctor.host_survey import runs_on_hosts
 from dws.doctor.rules.app_summary import AppSummary, summarize_apps
 from dws.doctor.rules.balancers import relay_text
@@ -42,7 +43,6 @@ from dws.protocol.messages import (
 from dws.protocol.names import check_name, format_version
 from dws.protocol.places import is_configured
 from dws.protocol.urls import candidates
-from dws.tenancy.space import space_document
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -104,7 +104,7 @@ def _report(session: Session, client: "Client", inspector: Inspector | None) -> 
     relay, backups, bulk = client.relay, survey_backups(client, status), survey_bulk_changes(client, status)
     relay = session.gateway if relay == GATEWAYS_BALANCER else relay
     added = {"relay": relay, "backup": to_plain(backups.health), "bulk_changes": bulk.documents}
-    space = {"space": space_document(status.space, is_for_disks=True)}
+    space = {"space": cluster_space(status)}
     if inspector and session.cluster_has_keys and _is_known_to_run_on_hosts(client, status):
         lines = [f"backup    {backups.text or 'unknown'}", *_activity_text(status, bulk.findings)]
         text = overview_text(status, inspector.latest(client, status), lines)
@@ -139,6 +139,7 @@ def status_text(
     """Format `dws status --details`. `relay` is the balancer that forwarded the request, if any."""
     states = [server.state for server in status.servers]
     apps = summarize_apps(status.apps)
+    failures = (it for each in status.front_ends for it in each.failures)
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)) or "none known"
     return "\n".join(
         (
@@ -157,6 +158,7 @@ def status_text(
             *([f"etcd      {etcd}"] if (etcd := etcd_summary(status.etcd)) else []),
             *([f"relay     {relay_text(status.balancers, relay, tunnel)}"] if relay else []),
             *([f"log       {status.log}"] if status.log else []),
+            *(output.printable(f"failing   {it.name}: {it.text}") for it in failures),
             *(f"silence   {pair}" for pair in _pairs_text(status)),
             *([f"repair    {repair}"] if (repair := _repair_text(status)) else []),
             *([f"rebalance {spread}"] if (spread := rebalance_text(status.rebalance)) else []),

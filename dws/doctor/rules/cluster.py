@@ -226,6 +226,13 @@ def front_end_findings(seen: Observations) -> Iterator[Finding]:
             text = f"{subject} is running, but cannot serve: {each.trouble}"
             step = "read its log, and check the network between its host and the balancers"
             yield problem("front-end-unhealthy", each.name, text, step)
+    for failure in {
+        (it.kind, it.name): it for each in seen.later.front_ends for it in each.failures
+    }.values():
+        if failure.kind != "proxy":  # the rules for proxies also name the upstreams
+            step = "check the app's log" if failure.kind == "app" else "solve any other problem first"
+            step += "; `dws logs --status 5xx` shows why each request failed"
+            yield problem(f"{failure.kind}-failing", failure.name, failure.text, step)
 
 
 def _front_end_remedy(step: str, front_end: FrontEndStatus, seen: Observations) -> str:
@@ -256,7 +263,6 @@ def is_steady(status: ClusterStatus, probes: dict[int, ServerProbe]) -> bool:
     return not (
         status.uptime_s < _HEARD_WITHIN_S
         or any(state != ALIVE or age_s > _HEARD_WITHIN_S for state, age_s in beats)
-        or any(it.failed for it in status.apps)
         or any(any(refusals_in(it)) for it in counters)
         or any(it.code not in _LASTING for it in examine(Observations(status, status, probes)))
     )
@@ -589,7 +595,6 @@ def _places(status: ClusterStatus) -> Iterator[Finding]:
 
 def _apps(seen: Observations) -> Iterator[Finding]:
     apps = summarize_apps(seen.later.apps)
-    before = {(app.prefix, app.name, app.app, app.group): app for app in summarize_apps(seen.status.apps)}
     # The app that receives the requests for each prefix.
     serving = {app.prefix: app for app in apps if app.live and not (app.text or app.draining)}
     for group in seen.later.app_groups:
@@ -618,7 +623,10 @@ def _apps(seen: Observations) -> Iterator[Finding]:
             yield problem("app-unused", name, text, step)
         elif app.draining:
             yield _drained_app(app)
-        yield from _failures(app, before.get((app.prefix, name, app.app, app.group), app))
+        if app.failed >= _FAILED_MIN and app.failed > FAILED_SHARE * app.served:
+            # This is no problem, because anyone can repeat a request that fails.
+            text = f"{app.failed:,} of its {app.served:,} responses were server errors (5xx)"
+            yield notice("app-failed", name, text, "check the app's log")
     for prefix, page in sorted(seen.hidden.items()):
         if prefix in serving:
             yield notice(
@@ -635,17 +643,6 @@ def _drained_app(app: AppSummary) -> Finding:
         return notice("drained", app.name, "is drained and safe to stop", step)
     step = f"wait for it to finish (`dws status`), or cancel it: {back}"
     return notice("draining", app.name, f"is draining: {app.busy:,} requests left", step)
-
-
-def _failures(app: AppSummary, before: AppSummary) -> Iterator[Finding]:
-    """Yield a problem if an app is returning many 5xx responses now, or a notice if it did so earlier."""
-    failed, served = app.failed - before.failed, app.served - before.served
-    if failed >= _FAILED_MIN and failed > FAILED_SHARE * served:
-        text = f"{failed:,} of its last {served:,} responses were server errors (5xx)"
-        yield problem("app-failing", app.name, text, "check the app's log")
-    elif app.failed >= _FAILED_MIN and app.failed > FAILED_SHARE * app.served:
-        text = f"{app.failed:,} of its {app.served:,} responses were server errors (5xx)"
-        yield notice("app-failed", app.name, text, "check the app's log")
 
 
 def _hosts(seen: Observations) -> Iterator[Finding]:

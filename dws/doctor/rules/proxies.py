@@ -1,4 +1,4 @@
-"""The `dws doctor` rules for the proxies of domains. They rely on the gateways' probes, not on visitors."""
+"""The `dws doctor` rules for the proxies of domains. They present the gateways' verdicts."""
 
 import shlex
 from collections.abc import Iterator

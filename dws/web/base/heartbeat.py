@@ -83,13 +83,13 @@ class _Publisher:
 class Heartbeat:
     """Publishes `beat` from the event loop that serves requests, so a hung process falls silent.
 
-    `update` may change the heartbeat each time before it is sent.
+    `updates` may change the heartbeat each time before it is sent.
     """
 
     def __init__(
-        self, link: ClusterLink, beat: FrontEndBeat, update: Callable[[FrontEndBeat], None] = lambda _: None
+        self, link: ClusterLink, beat: FrontEndBeat, *updates: Callable[[FrontEndBeat], None]
     ) -> None:
-        self._update = update
+        self._updates = updates
         self._link = link
         self._beat = beat
         self._publishers: dict[str, _Publisher] = {}
@@ -125,7 +125,8 @@ class Heartbeat:
             self._beat.trouble = (await readiness_problem(self._link))[:TEXT_MAX]
 
     def _send(self) -> None:
-        self._update(self._beat)
+        for update in self._updates:
+            update(self._beat)
         for publisher in self._publishers.values():
             publisher.send(self._beat)
 

@@ -7,7 +7,7 @@ with the request rate, and a flood leaves room for other errors. Nothing here wa
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from time import time
+from time import monotonic, time
 from typing import Final
 
 import msgspec
@@ -18,6 +18,7 @@ from dws.logs.entries import FIRST_ERROR_STATUS, Batch, Counts, Entry, Group, re
 from dws.logs.redaction import request_entry
 from dws.protocol.urls import LOGS
 from dws.web.base.link import ClusterLink
+from dws.web.base.results import Results
 from dws.web.base.settings import ProcessSettings
 from dws.web.server.exchange import Exchange
 from dws.web.server.trusted_proxies import TrustedProxies
@@ -34,7 +35,10 @@ _SUBSCRIBE: Final = b"\x01"
 class RequestRecorder:
     """Use it only on the event loop's thread. `publish` returns False if it cannot take a batch yet."""
 
-    def __init__(self, name: str, proxies: TrustedProxies, publish: Callable[[Batch], bool]) -> None:
+    def __init__(
+        self, name: str, proxies: TrustedProxies, publish: Callable[[Batch], bool], results: Results
+    ) -> None:
+        self._results = results
         self._name = name
         self._proxies = proxies
         self._publish = publish
@@ -45,6 +49,8 @@ class RequestRecorder:
         self._timer: asyncio.TimerHandle | None = None
 
     def record(self, request: Exchange, status: int, reason: str) -> None:
+        if self._results.streaks or status >= 500:
+            self._results.record(request, status, monotonic())
         if status < FIRST_ERROR_STATUS and not reason:
             # Nearly all requests take this path, so it builds no `Group`.
             if request.path != LOGS:  # A reader would follow its own requests.
@@ -92,7 +98,9 @@ class RequestRecorder:
 
 
 @contextmanager
-def recorder_of(link: ClusterLink, settings: ProcessSettings, owner: str) -> Iterator[RequestRecorder]:
+def recorder_of(
+    link: ClusterLink, settings: ProcessSettings, owner: str, results: Results
+) -> Iterator[RequestRecorder]:
     """Yield a recorder that publishes to the collector of `owner`."""
     socket = local_socket(link.calls.context, zmq.XPUB, link.keyring.secure if link.keyring else None)
     is_subscribed = False
@@ -115,7 +123,7 @@ def recorder_of(link: ClusterLink, settings: ProcessSettings, owner: str) -> Ite
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.connect(publishing_endpoint(owner))
         proxies = TrustedProxies(settings.access_log.proxies)
-        with closing(RequestRecorder(settings.name, proxies, publish)) as recorder:
+        with closing(RequestRecorder(settings.name, proxies, publish, results)) as recorder:
             yield recorder
     finally:
         socket.close(_LAST_BATCH_WITHIN_MS)

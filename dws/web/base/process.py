@@ -10,7 +10,7 @@ import mmap
 import os
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from datetime import datetime
 from typing import ClassVar, Final, Generic, TypeVar
@@ -35,7 +35,9 @@ from dws.web.base.heartbeat import Heartbeat
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_recorder import recorder_of
 from dws.web.base.metrics.request_counts import WORKER_BYTES, RequestCounts
+from dws.web.base.results import ROW_BYTES, Results
 from dws.web.base.settings import ProcessSettings
+from dws.web.base.verdicts import Streak
 from dws.web.certificates.front import REDIRECT_PORT, HttpsFront, redirect_listeners
 from dws.web.certificates.plain_http import RedirectApplication
 from dws.web.server.access_log import AccessLog, access_log_of
@@ -81,6 +83,10 @@ class FrontEndApp(ABC):
     def report(self, beat: FrontEndBeat) -> None:  # noqa: B027
         """Update the front end's part of the next heartbeat."""
 
+    def upstream_streaks(self) -> Mapping[str, Sequence[Streak]]:
+        """Return the results of the requests to each proxy's upstreams."""
+        return {}
+
     def close(self) -> None:  # noqa: B027
         """Release resources after the last response, before the link is closed."""
 
@@ -96,7 +102,7 @@ class Process(ABC, Generic[_Settings]):
     sends_heartbeats: ClassVar[bool] = True
     tls_labels: ClassVar[tuple[str, ...]] = ()
     """The extra ports that speak TLS if the main port does."""
-    tables: ClassVar[dict[str, int]] = {"requests": WORKER_BYTES, "started": 1}
+    tables: ClassVar[dict[str, int]] = {"requests": WORKER_BYTES, "started": 1, "results": ROW_BYTES}
     """The tables of counters that the workers share, with their bytes per worker. Add new ones at the end."""
 
     def __init__(self, settings: _Settings) -> None:
@@ -224,15 +230,17 @@ class Process(ABC, Generic[_Settings]):
             reserved_hosts=self.settings.reserved_hosts[:RESERVED_HOSTS_MAX],
         )  # fmt: skip
 
-    def _request_log(self, link: ClusterLink, port: int, stack: ExitStack) -> RequestLog | None:
+    def _request_log(
+        self, link: ClusterLink, port: int, results: Results, stack: ExitStack
+    ) -> RequestLog | None:
         """Return a recorder that publishes to the host's agent, or else to this front end's first worker."""
         if link.host_id:
-            return stack.enter_context(recorder_of(link, self.settings, link.host_id))
+            return stack.enter_context(recorder_of(link, self.settings, link.host_id, results))
         if not self.sends_heartbeats:
             return None  # Readers find a front end without an agent by its heartbeats.
         if self.worker_number == 0:
             stack.enter_context(own_collector(self.url(port), self.settings.keys))
-        return stack.enter_context(recorder_of(link, self.settings, self.url(port)))
+        return stack.enter_context(recorder_of(link, self.settings, self.url(port), results))
 
     async def _serve(self, listener: socket.socket, on_listening: Callable[[int], None]) -> None:
         settings, port = self.settings, listener.getsockname()[1]
@@ -245,10 +253,13 @@ class Process(ABC, Generic[_Settings]):
             access_log_of(settings.access_log, settings.name) as access_log,
             closing(ClusterLink(settings, self.keyring)) as link,
             closing(self.front_end(link, port)) as front_end,
-            closing(Heartbeat(link, self._beat(port), front_end.report)) as heartbeat,
             ExitStack() as tasks,
         ):
-            request_log = self._request_log(link, port, tasks)
+            results = Results(lambda: link.watch.config, front_end.upstream_streaks, *self.table("results"))
+            tasks.callback(asyncio.create_task(results.share_forever()).cancel)
+            heartbeat = Heartbeat(link, self._beat(port), front_end.report, results.report)
+            tasks.callback(heartbeat.close)
+            request_log = self._request_log(link, port, results, tasks)
             front_end.access_log, front_end.request_log = access_log, request_log
             link.listeners = [it.getsockname()[:2] for it in (listener, *self.extra_listeners.values())]
             if self.keyring is None and is_loopback(settings.bind):

@@ -8,6 +8,7 @@ Guarantees
   - A client's error, such as a 404, is neither a success nor a failure.
 """
 
+from collections.abc import Sequence
 from math import inf
 from typing import Final
 
@@ -17,7 +18,8 @@ from dws.protocol.limits import UPSTREAM_TEXT_MAX
 
 FAILURES_MIN: Final = 5
 SETTLE_S: Final = 3.0
-QUIET_S: Final = 60.0
+#: This is shorter than the delay of an alert, so that one burst of failures sends none.
+QUIET_S: Final = 30.0
 #: Failures at this many paths are not the fault of one URL.
 _PATHS_MIN: Final = 3
 
@@ -66,9 +68,14 @@ class Streak(Struct, array_like=True, gc=False):
     def has_failed(self, method: str, target: str) -> bool:
         return hash((method, target)) in dict(self.requests).values()
 
+    @property
+    def latest_at(self) -> float:
+        """The time of the latest failure or confirmation since the last success."""
+        return max(self.failed_at[-1], self.confirmed_at) if self.count else -inf
+
     def is_suspect(self, now: float) -> bool:
         """Return True if enough requests have failed recently, with or without a confirmation."""
-        return self.count >= FAILURES_MIN and now < max(self.failed_at[-1], self.confirmed_at) + QUIET_S
+        return self.count >= FAILURES_MIN and now < self.latest_at + QUIET_S
 
     def is_failing(self, now: float) -> bool:
         is_confirmed = self.confirmed_at > self.succeeded_at
@@ -77,3 +84,14 @@ class Streak(Struct, array_like=True, gc=False):
     @property
     def text(self) -> str:
         return f"the last {self.count:,} requests failed: {self.reason}"[:UPSTREAM_TEXT_MAX]
+
+
+def merged(streaks: Sequence[Streak]) -> Streak:
+    """Return the streak of several workers together. A success in one ends the earlier failures of all."""
+    total = Streak(max(it.succeeded_at for it in streaks), max(it.confirmed_at for it in streaks))
+    for streak in streaks:
+        if later := [at for at in streak.failed_at if at > total.succeeded_at]:
+            total.count += streak.count if len(later) == len(streak.failed_at) else len(later)
+            total.failed_at = tuple(sorted([*total.failed_at, *later])[-FAILURES_MIN:])
+            total.reason = streak.reason
+    return total

@@ -206,6 +206,7 @@ class DashboardModel:
         if status is None:
             return base | {"age": None}
         choices = [each for each in status.choices if kind_of(each.name).is_listed]
+        failures = [it for each in status.front_ends for it in each.failures]
         return base | {
             "age": round(max(0.0, now - self.taken_at), 1),
             "cluster": self._cluster(status),
@@ -214,6 +215,7 @@ class DashboardModel:
             "servers_total": len(status.servers),
             **self._app_rows(status, min(servers_max, _APPS_MAX)),
             "front_ends": _front_ends(status.front_ends, min(servers_max, _FRONT_ENDS_MAX)),
+            "failing": [_truncate(f"{it.name}: {it.text}") for it in failures[:rows_max]],
             "front_ends_total": len(status.front_ends),
             "choices": [_choice(each) for each in choices[: min(_CHOICES_MAX, rows_max)]],
             "hot": self.hot()[:rows_max],

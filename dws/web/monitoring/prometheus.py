@@ -305,6 +305,9 @@ def _front_end_metrics(front_ends: Sequence[FrontEndStatus]) -> Iterator[Metric]
     yield _states("dws_front_end_state", text, labels, _FRONT_END_STATES, _column(named, "health"))
     versions = {names: {"version": it.dws_version} for names, it in named.items()}
     yield _info("dws_front_end", "The dws version of the gateway or console.", labels, versions)
+    text = "1 for each domain, proxy, app or bucket whose requests fail at the front end."
+    failing = {(it.name, each.kind, each.name): 1 for it in front_ends for each in it.failures}
+    yield _gauge("dws_requests_failing", text, ["front_end", "kind", "name"], failing)
 
 
 def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:

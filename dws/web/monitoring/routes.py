@@ -21,6 +21,7 @@ from dws.errors import DwsError, Unreachable
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import (
     ClusterStatus,
+    FailureReport,
     NodeStats,
     NodeStatsAre,
     RecentChoice,
@@ -219,7 +220,14 @@ class MonitoringRoutes:
         status.app_groups = [each for each in status.app_groups if not self._is_private(each.prefix)]
         status.hot = [each for each in status.hot if not self._is_private(each.name)]
         status.space.folder = ""  # it may be a private bucket
+        for front_end in status.front_ends:
+            front_end.failures = tuple(map(self._without_private_name, front_end.failures))
         return status
+
+    def _without_private_name(self, failure: FailureReport) -> FailureReport:
+        folder = f"/{failure.name.strip('/')}/"
+        is_private = failure.kind not in ("domain", "proxy") and self._is_private(folder)
+        return FailureReport(failure.kind, "(private)", failure.text) if is_private else failure
 
     async def _query_servers(self, servers: Iterable[ServerStatus], top: int) -> list[NodeStatsAre]:
         """Return the statistics of the servers that reply in time."""

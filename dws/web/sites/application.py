@@ -12,6 +12,7 @@ no handler, and a test tries another customer's key on every listed one. `_autho
 Raise HttpError to end a request with an error. Apps get no such write checks, even for cross-site forms.
 """
 
+from collections.abc import Mapping, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -39,6 +40,7 @@ from dws.web.base.health import answer_health_check
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import FrontEndApp
 from dws.web.base.settings import ProcessSettings
+from dws.web.base.verdicts import Streak
 from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.proxies import Proxies
@@ -122,6 +124,9 @@ class Application(FrontEndApp):
     def stopping(self) -> None:
         for cancel in (self.apps.cancel_requests, self.relays.close):
             self.link.loop.call_later(SHUTDOWN_GRACE_S, cancel)
+
+    def upstream_streaks(self) -> Mapping[str, Sequence[Streak]]:
+        return self.relays.streaks()
 
     def is_busy(self) -> bool:
         return self.relays.is_busy()

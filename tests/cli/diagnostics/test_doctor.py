@@ -123,7 +123,7 @@ def test_doctor_exits_0_for_a_healthy_cluster() -> None:
         (status(uptime_s=0.5), "", 1),
         (status(server(1), server(2), server(3, "suspect")), "", 1),
         (status(apps=[app(failed=0, last_beat_age_s=2.0)]), "", 1),
-        (status(apps=[app(failed=1)]), "", 1),
+        (status(apps=[app(failed=1)]), "", 0),
         (status(counters={"hello refused: stale": 1}), "", 1),
         (status(counters={"refused key: unknown key": 1}), "", 1),
     ],

@@ -334,11 +334,10 @@ def test_growing_count_of_refused_joins_is_a_problem() -> None:
     assert found(after, before) == [("problem", "hello-refused", "balancer")]
 
 
-def test_app_with_new_failures_between_samples_is_a_problem() -> None:
+def test_share_of_failed_responses_is_no_problem_because_a_stranger_can_raise_it() -> None:
     before = status(apps=[app(served=10_000)])
     after = status(apps=[app(served=10_020, failed=5)])
-    assert found(after, before) == [("problem", "app-failing", "shop-1")]
-    assert "5 of its last 20 responses" in texts(Observations(before, after))
+    assert found(after, before) == []
 
 
 def test_doctor_names_the_app_to_drain_when_a_prefix_is_taken() -> None:

@@ -1,12 +1,20 @@
 """What `dws doctor` says about gateways and consoles."""
 
 from dws.doctor.rules.cluster import Observations, examine
-from dws.protocol.messages import FrontEndStatus
+from dws.protocol.messages import FailureReport, FrontEndStatus
 from tests.doctor.rules.test_cluster import found, status
 
 
 def gateway(state: str, url: str = "http://a", trouble: str = "") -> FrontEndStatus:
     return FrontEndStatus("gateway", "gateway", "host-1", url, {}, "0.8.0", state, 9.0, trouble)
+
+
+def test_verdicts_of_all_gateways_give_one_problem_for_each_subject() -> None:
+    one, two = gateway("alive"), gateway("alive", "http://b")
+    one.failures = (FailureReport("writes", "photos", "why"), FailureReport("proxy", "a.test", "why"))
+    two.failures = (FailureReport("writes", "photos", "why"), FailureReport("app", "/shop/", "why"))
+    expected = [("problem", "writes-failing", "photos"), ("problem", "app-failing", "/shop/")]
+    assert found(status(front_ends=[one, two])) == expected
 
 
 def test_dead_front_end_is_a_problem_and_a_stopped_one_a_notice() -> None:

@@ -7,7 +7,9 @@ from dws.logs.entries import Counts
 from dws.logs.query import Query
 from dws.protocol.urls import LOGS
 from dws.runtime.processes import AccessLogSettings
+from dws.tenancy.config import ClusterConfig
 from dws.web.base.log_recorder import BATCH_MAX, BATCH_S, GROUP_MAX, RequestRecorder, recorder_of
+from dws.web.base.results import Results
 from dws.web.server.request_fields import HeaderFields
 from dws.web.server.trusted_proxies import TrustedProxies
 from patterns.zeromq.sockets import make_context
@@ -19,6 +21,7 @@ def exchange(path="/", key="", site=""):
         path=path, raw_path=path, query_string="token=secret", method="GET", site=site, bucket="", key=key,
         headers=HeaderFields({"host": "Shop.example:80", "x-forwarded-for": "192.0.2.7"}),
         connection=SimpleNamespace(host="127.0.0.1"), is_forwarded=False, is_for_app=False,
+        app_prefix="", is_fault=False,
     )  # fmt: skip
 
 
@@ -33,7 +36,9 @@ def published(responses, refusals=0):
                 batches.put_nowait(batch)
             return is_taken
 
-        recorder = RequestRecorder("one", TrustedProxies(["127.0.0.0/8"]), publish)
+        recorder = RequestRecorder(
+            "one", TrustedProxies(["127.0.0.0/8"]), publish, Results(ClusterConfig, dict)
+        )
         for request, status in responses:
             recorder.record(request, status, "")
         return await batches.get()
@@ -69,7 +74,7 @@ def test_entries_reach_a_collector_that_starts_later(tmp_path):
     collector, settings = LogCollector(), SimpleNamespace(name="one", access_log=AccessLogSettings())
 
     async def run(link):
-        with recorder_of(link, settings, str(tmp_path)) as recorder:
+        with recorder_of(link, settings, str(tmp_path), Results(ClusterConfig, dict)) as recorder:
             recorder.record(exchange("/early"), 403, "")
             await asyncio.sleep(2 * BATCH_S)  # The first attempt to publish finds no collector.
             with collector.subscribed(str(tmp_path), None):

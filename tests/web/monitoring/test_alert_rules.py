@@ -67,6 +67,7 @@ CASES: list[tuple[dict[str, int], dict[str, int]]] = [
     ({FRONT_END: 1}, {"DwsFrontEndDown": 1}),
     ({FRONT_END.replace("dead", "unhealthy"): 1}, {"DwsFrontEndDown": 1}),
     ({FRONT_END.replace("dead", "stopped"): 1}, {}),
+    ({'dws_requests_failing{front_end="one",kind="proxy",name="a.test"}': 1}, {"DwsRequestsFailing": 1}),
     ({MEMBER: 1}, {"DwsEtcdMemberDown": 1}),
     ({MEMBER.replace("down", "stuck"): 1}, {"DwsEtcdMemberDown": 1}),
     ({ETCD_SIZE: 81}, {"DwsEtcdNearlyFull": 1}),

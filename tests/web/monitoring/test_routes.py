@@ -16,6 +16,8 @@ from dws.protocol.messages import (
     AppStatus,
     BalancerStatus,
     ClusterStatus,
+    FailureReport,
+    FrontEndStatus,
     HotPage,
     NodeStats,
     NodeStatsAre,
@@ -55,6 +57,7 @@ class Cluster:
         self.log = ""
         self.apps: list[AppStatus] = []
         self.pairs: list[SilentPair] = []
+        self.front_ends: list[FrontEndStatus] = []
 
     def ask(self, endpoint: str, message: Any, timeout_s: float) -> "asyncio.Future[Any]":
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -86,6 +89,7 @@ class Cluster:
                     log=self.log,
                     apps=self.apps,
                     pairs=self.pairs,
+                    front_ends=self.front_ends,
                     hot=[HotPage("/a", 9, 1, 3, 4)],
                 )
             )
@@ -311,6 +315,20 @@ def test_status_hides_apps_under_private_prefixes() -> None:
         body = (await get(shown, "/_dws/status")).body
         shown.close()
         assert b"shop-1" in body and b"ledger" not in body
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("path", ["/_dws/status", "/_dws/metrics"])
+def test_failing_bucket_is_named_unless_it_is_private(path: str) -> None:
+    async def run() -> None:
+        cluster = Cluster()
+        failures = tuple(FailureReport("writes", name, "") for name in ("ledger", "photos"))
+        cluster.front_ends = [FrontEndStatus("one", "gateway", "", "", {}, "", "alive", 0, failures=failures)]
+        shown = MonitoringRoutes(cluster, "tcp://b", "gateway", "/ledger/".__eq__)  # type: ignore[arg-type]
+        body = (await get(shown, path)).body
+        shown.close()
+        assert b"photos" in body and b"(private)" in body and b"ledger" not in body
 
     asyncio.run(run())
 
