@@ -6,9 +6,11 @@ import {count, span} from "./format.js";
 import {SOURCE, say, showFeed} from "./panels.js";
 
 const LOST_AFTER_MS = 3500;
+// A stream to a host that has lost its power or its network stays open without an error.
+const RECONNECT_AFTER_MS = 10_000;
 
 let points = [], fields = [], seen = null, feed = null, heardAt = 0, dataAt = 0, source = null, again = null, wait = 1000;
-let openEvents = null, startedAt = 0, hiddenTimer = null;
+let openEvents = null, onFeed = null, startedAt = 0, connectedAt = 0, hiddenTimer = null;
 
 const remember = list => {
   const point = {};
@@ -26,6 +28,7 @@ const showConnection = () => {
   const dead = !cut && feed && feed.error;
   const age = dataAt ? Math.floor((now - dataAt) / 1000) : null;
   const live = $("live");
+  if (source && now - Math.max(heardAt, connectedAt) > RECONNECT_AFTER_MS) connect();
   if (heardAt < startedAt && now - startedAt < LOST_AFTER_MS) return;
   const stuck = !cut && !dead && feed && feed.cluster && feed.cluster.log;
   $("lost").hidden = !cut && !dead && !stuck;
@@ -62,6 +65,7 @@ const take = next => {
 const show = () => {
   if (!feed) return;
   showFeed(feed, points);
+  onFeed(feed);
   showConnection();
 };
 const disconnect = () => {
@@ -71,6 +75,7 @@ const disconnect = () => {
 };
 const connect = () => {
   disconnect();
+  connectedAt = performance.now();
   source = openEvents(seen === null ? "" : "?since=" + seen);
   source.addEventListener("history", event => {
     const history = JSON.parse(event.data);
@@ -96,8 +101,10 @@ const onVisibilityChange = () => {
 };
 
 // Start the live updates, and return a function that stops them. `open` takes a query and returns an EventSource.
-export const startDashboard = open => {
+// `listener` gets each update that is shown.
+export const startDashboard = (open, listener = () => {}) => {
   openEvents = open;
+  onFeed = listener;
   startedAt = performance.now();
   const ticker = setInterval(showConnection, 1000);
   document.addEventListener("visibilitychange", onVisibilityChange);
@@ -107,5 +114,10 @@ export const startDashboard = open => {
     clearTimeout(hiddenTimer);
     document.removeEventListener("visibilitychange", onVisibilityChange);
     disconnect();
+    // The panels keep their data, which will be old when they are shown again.
+    $("lost").hidden = true;
+    $("dashboard").classList.add("stale");
+    write($("live"), "connecting");
+    $("live").className = "pill live";
   };
 };

@@ -12,6 +12,7 @@ const IS_GATEWAY = SOURCE === "gateway";
 // The console is for the cluster's owner, who rarely needs to know how requests are routed.
 if (!IS_GATEWAY) {
   const cards = make("div", {class: "grid"}, ...document.querySelectorAll("[data-internal]"));
+  $("contact").before($("lost"));
   $("tiles").parentNode.append(make("details", {id: "internals"}, make("summary", {text: "Servers, copies and routing"}), cards));
 }
 
@@ -64,10 +65,12 @@ export const showFeed = (feed, points) => {
   tile("served", count(now.served), IS_GATEWAY ? `${count(now.redirects)}/s at this gateway` : "on all servers");
   tile("p50", time(now.p50), known(now.p99) ? `median; p99 ${time(now.p99)}` : "no recent server requests");
   tile("redirect", time(now.redirect_p50), known(now.redirect_p99) ? `median; p99 ${time(now.redirect_p99)}` : "no recent requests");
-  tile("failed", count(now.failed), !now.failed ? "no recent failures" : IS_GATEWAY ? "servers and this gateway" : "on all servers");
+  $("failing").hidden = !feed.failing.length;
+  write($("failing"), feed.failing.join("\n"));
+  tile("failed", count(now.failed), feed.failing.length ? "gateways report failures" : !now.failed ? "no recent failures" : IS_GATEWAY ? "servers and this gateway" : "on all servers");
   tile("alive", `${alive} / ${feed.servers_total}`, others || (feed.servers_total ? "all" : "none has joined yet"));
   tile("pages", count(cluster.pages), `with internal records; ${bytes(cluster.bytes)}, ${many(cluster.copies, "copy", "copies")} each`);
-  tileParts.failed.big.classList.toggle("red", now.failed > 0);
+  tileParts.failed.big.classList.toggle("red", now.failed > 0 || feed.failing.length > 0);
   const heaviest = Math.max(0, ...feed.servers.map(each => each.load || 0));
   write($("servers-note"), feed.servers_total > feed.servers.length ? `${feed.servers.length} of ${feed.servers_total} shown: unhealthy first, then the busiest`
     : "reads go to the server with the lowest load");

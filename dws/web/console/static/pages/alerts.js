@@ -1,9 +1,10 @@
 // The receivers to which the cluster sends its problems.
 
-import {get, post, remove} from "../api.js";
+import {post, remove} from "../api.js";
 import {dws} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, loader, table} from "../lists.js";
+import {live} from "../live.js";
 import {refresh} from "../routing.js";
 import {actions, button, card, checkbox, command, el, field, input, message, notify, pill, sub, text} from "../ui.js";
 import {date} from "../wording.js";
@@ -12,14 +13,14 @@ const COLUMNS = ["Receiver", "Gets", "State", ["Last sent", DATE], BUTTONS];
 const TONES = {ok: "good", failing: "bad", unusable: "bad"};
 
 export function alertsCard() {
-  const list = loader(() => get("alerts"), ({receivers}) => table(COLUMNS, receivers.map(each => [
+  const list = live("alerts", ({receivers}) => table(COLUMNS, receivers.map(each => [
     el("span", {}, text(each.url), sub(each.id)), each.heartbeat ? "heartbeats" : "alerts",
     el("span", {}, pill(each.state, TONES[each.state]), sub(each.error)),
     el("span", {}, date(each.sent_at), sub(each.heartbeat && each.sent_at ? "or later" : "")),
     actions(
       button("Test", () => testDialog(each, list), "quiet", each.url),
       button("Remove", () => removeDialog(each, receivers), "quiet red", each.url)),
-  ]), "No alert is set up, so nobody is told about problems."));
+  ]), "No alert is set up, so nobody is told about problems."), {everyMs: 15_000});
   return card("Alerts", button("Add receiver", addDialog), list, command(dws("alert", "ls")));
 }
 

@@ -1,31 +1,41 @@
 // The files and sites, the findings of `dws doctor`, the alerts and the last backup, above the dashboard that the gateways also serve.
 
-import {get} from "../api.js";
 import {dws} from "../commands.js";
 import {$} from "../dashboard/dom.js";
 import {startDashboard} from "../dashboard/feed.js";
 import {bytes, many} from "../dashboard/format.js";
 import {EventStream} from "../event_stream.js";
-import {emptyState, loader} from "../lists.js";
-import {button, card, command, details, el, fill, heading, note, pill, text} from "../ui.js";
-import {date, exactDate} from "../wording.js";
+import {emptyState} from "../lists.js";
+import {live} from "../live.js";
+import {button, card, command, details, el, heading, note, pill, text} from "../ui.js";
+import {date} from "../wording.js";
 import {alertsCard} from "./alerts.js";
 import {requestsCard} from "./requests.js";
 
+// The console itself gives up on the checks after three minutes.
+const DOCTOR_TIMEOUT_MS = 190_000;
+
+const statesOf = ({error, cluster, front_ends: frontEnds, failing}) =>
+  JSON.stringify([Boolean(error), cluster?.states, frontEnds?.map(each => each.state), failing?.length]);
+
 export function clusterPage({signal}) {
-  const stop = startDashboard(query => new EventStream(`/api/events${query}`));
+  const contents = live("contents", overview, {everyMs: 15_000});
+  const health = live("doctor", findings, {everyMs: 30_000, timeoutMs: DOCTOR_TIMEOUT_MS});
+  const backup = live("backup", lastBackup, {everyMs: 15_000});
+  const check = () => [contents, health, backup].forEach(each => each.reload());
+  // The checks are costly, so they are repeated early only when the dashboard's feed shows a change.
+  let states;
+  const onFeed = feed => {
+    const before = states;
+    states = statesOf(feed);
+    if (before && before !== states) check();
+  };
+  const stop = startDashboard(query => new EventStream(`/api/events${query}`), onFeed);
   $("live-panels").hidden = false;
   signal.addEventListener("abort", () => {
     stop();
     $("live-panels").hidden = true;
   });
-  const contents = el("div"), health = el("div"), backup = el("div");
-  const check = () => {
-    fill(contents, loader(() => get("contents"), overview));
-    fill(health, loader(() => get("doctor"), findings));
-    fill(backup, loader(() => get("backup"), lastBackup));
-  };
-  check();
   return [
     heading("Cluster"),
     card("Overview", null, contents, command(dws("status"))),
@@ -36,10 +46,10 @@ export function clusterPage({signal}) {
   ];
 }
 
-const overview = ({files, size_bytes, free_bytes, sites, space}) => details([
+const overview = ({files, size_bytes, free_bytes, sites, space, obstacle}) => details([
   ["Files", `${files.toLocaleString("en")} (${bytes(size_bytes)})`],
   ["Sites", sites.length.toLocaleString("en")],
-  ["Space left", bytes(free_bytes)],
+  ["Space left", [bytes(free_bytes), obstacle && el("span", {class: "red"}, `, but ${obstacle}`)]],
   ["Used by", space.text],
   space.remedy && ["To free space", space.remedy],
 ]);
@@ -61,8 +71,7 @@ function lastBackup({backup}) {
 }
 
 const findings = ({problems, notices}) => [
-  problems.length ? note(`Checked on ${exactDate(Date.now() / 1000)}.`)
-    : emptyState(pill("healthy", "good"), ` No problems were found on ${exactDate(Date.now() / 1000)}.`),
+  !problems.length && emptyState(pill("healthy", "good"), " No problems were found. The checks are repeated while this page is open."),
   [...problems, ...notices].map(finding => el("div", {class: "finding"},
     pill(finding.level, finding.level === "problem" ? "bad" : "warn"),
     el("span", {}, el("strong", {class: "text"}, `${finding.where}: `), text(finding.text)),

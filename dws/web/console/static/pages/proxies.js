@@ -1,11 +1,12 @@
 // The list of proxies, and the dialog that adds one.
 
-import {get, post} from "../api.js";
+import {post} from "../api.js";
 import {dws, flagsFor} from "../commands.js";
 import {bytes, count} from "../dashboard/format.js";
 import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
-import {NUMBER, loader, table} from "../lists.js";
+import {NUMBER, table} from "../lists.js";
+import {live} from "../live.js";
 import {hrefOf, navigate} from "../routing.js";
 import {actions, button, card, command, declared, el, field, fill, heading, input, link, notify, pill, select, sub, text} from "../ui.js";
 import {TONES} from "./domains.js";
@@ -26,8 +27,10 @@ const row = proxy => [
 
 export function proxiesPage() {
   const controls = actions();
-  const list = loader(() => get("proxies"), ({proxies, hosts}) => {
-    fill(controls, button("Add proxy", () => addDialog(hosts), "primary"));
+  let knownHosts;
+  const list = live("proxies", ({proxies, hosts}) => {
+    if (!knownHosts) fill(controls, button("Add proxy", () => addDialog(knownHosts), "primary"));
+    knownHosts = hosts;
     return table(COLUMNS, proxies.map(row), "There are no proxies yet. A proxy passes the requests for a domain to your own web application.");
   });
   return [

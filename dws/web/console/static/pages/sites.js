@@ -1,9 +1,9 @@
 // The list of sites.
 
-import {get} from "../api.js";
 import {dws} from "../commands.js";
 import {bytes, count} from "../dashboard/format.js";
-import {NUMBER, loader, table} from "../lists.js";
+import {NUMBER, table} from "../lists.js";
+import {live} from "../live.js";
 import {card, command, el, heading, link, pill, sub, text, warnings} from "../ui.js";
 import {deployZone} from "./deploy.js";
 import {TONES, rulesCard} from "./domains.js";
@@ -22,8 +22,9 @@ const row = each => [
 ];
 
 export function sitesPage({session, signal}) {
-  const list = loader(() => get("sites"), listing =>
-    [warnings(listing.warnings), table(COLUMNS, listing.sites.map(row), "There are no sites yet. A folder becomes a site when you deploy to it or give it a domain.")]);
+  const list = live("sites", listing =>
+    [warnings(listing.warnings), table(COLUMNS, listing.sites.map(row), "There are no sites yet. A folder becomes a site when you deploy to it or give it a domain.")],
+  {everyMs: 30_000, timeoutMs: 60_000});
   return [
     heading("Sites", {about: "The totals of requests and bytes cover the last 31 days."}),
     card("Sites", null, list, command(dws("sites"))),
