@@ -26,10 +26,10 @@ _STEP_BYTES: Final = 256 * 1024
 #: The largest zstd window that browsers support (RFC 9659).
 _ZSTD_WINDOW_BYTES: Final = 8 * 1024 * 1024
 
-# Compressing 1 MiB takes 20 to 100 ms. The next levels take up to twice as long and save only a few percent.
+# Compressing 1 MiB takes 15 to 100 ms. The next levels take up to twice as long and save only a few percent.
 # High zstd levels also need a larger window than browsers support (RFC 9659).
 _BR_QUALITY: Final = 5
-_ZSTD_LEVEL: Final = 9
+_ZSTD_LEVEL: Final = 5
 _GZIP_LEVEL: Final = 5
 
 # Compressible types besides text. Most images, WOFF, PDF and office documents are already compressed.
@@ -75,6 +75,11 @@ def is_compressible(content_type: str, size: int = _SIZE_MIN) -> bool:
 @lru_cache(256)
 def _is_compressible_type(content_type: str) -> bool:
     return is_text(content_type) or bare_type(content_type) in _COMPRESSIBLE
+
+
+def cheapest_of(encodings: tuple[str, ...]) -> str:
+    """Return the accepted encoding to apply while a client waits. Brotli would take twice as long as zstd."""
+    return "zstd" if encodings[:2] == ("br", "zstd") else encodings[0]
 
 
 def compress(body: bytes, encoding: str) -> bytes:

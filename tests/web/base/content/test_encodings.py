@@ -14,6 +14,7 @@ from dws.web.base.content.encodings import (
     ENCODINGS,
     DecodedHash,
     accepted_encodings,
+    cheapest_of,
     compress,
     is_compressible,
 )
@@ -125,3 +126,10 @@ def test_decoded_hash_covers_the_whole_content_within_its_limit(encoding, piece_
 def test_decoded_hash_rejects_invalid_data_and_appended_content(encoding):
     assert not DecodedHash(encoding, 100).feed(b"\xff not compressed")
     assert not DecodedHash(encoding, 1).feed(compress(b"a", encoding) + compress(b"b", encoding))
+
+
+@pytest.mark.parametrize(
+    ("field", "expected"), [(b"gzip, br, zstd", "zstd"), (b"gzip, br", "br"), (b"gzip, zstd;q=0.5", "gzip")]
+)
+def test_zstd_takes_the_place_of_brotli_while_a_client_waits(field: bytes, expected: str) -> None:
+    assert cheapest_of(accepted_encodings(field)) == expected
