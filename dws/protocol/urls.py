@@ -19,6 +19,7 @@ _NOT_FOUND: Final = "404.html"
 NOT_FOUND_DEPTH: Final = 32
 #: The file name suffix of a precompressed page, by encoding.
 SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
+_COMPRESSED: Final = tuple(SUFFIXES.values())
 #: Why a URL with bytes that are not UTF-8 names no page, although it is decoded to a valid name.
 NOT_UTF8: Final = "is not valid UTF-8"
 HEALTH: Final = "/health"
@@ -115,7 +116,7 @@ def not_found_pages(root: str, path: str) -> list[str]:
 
 def uncompressed(name: str) -> str:
     """Strip a compression suffix from a name: `/app.js.br` becomes `/app.js`."""
-    return name.rpartition(".")[0] if name.endswith(tuple(SUFFIXES.values())) else name
+    return name.rpartition(".")[0] if name.endswith(_COMPRESSED) else name
 
 
 def is_rules_file(name: str) -> bool:

@@ -186,31 +186,39 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
     return Match(guards, action, uses_query, header_rules, vary, own)
 
 
-def is_left_to_files(table: RouteTable, visit: Visit, rules: Rules, auth: AuthFiles) -> bool:
-    """Return True only if a request has no guard, and its action is the URL's file or else step 7."""
+def is_left_to_files(
+    table: RouteTable, visit: Visit, rules: Rules, auth: AuthFiles, *, page_exists: bool = False
+) -> bool:
+    """Return True only if a request has no guard, and its action is the URL's file or else step 7.
+
+    The caller must check the domain's rules.
+    """
     path, name = visit.path, name_of(table.root + visit.path)
     if not (visit.is_read and path.isascii()) or page_name_error(name):
         return False
     if table.preview or table.root_backend or (table.backends and table.backend_at(path)):
         return False
-    if Guards(table, name).private or passwords_for(table.config, name, auth):
+    if (not table.is_public and Guards(table, name).private) or passwords_for(table.config, name, auth):
         return False
-    origin = table.origin(visit.is_https)
-    return rules is NO_RULES or rules.target(path, visit.query, page_exists=False, origin=origin) is None
+    if rules is NO_RULES or page_exists:
+        return not rules.has_forced
+    return rules.target(path, visit.query, page_exists=False, origin=table.origin(visit.is_https)) is None
+
+
+def rules_at(table: RouteTable, path: str) -> frozenset[CompiledRule]:
+    """Return the rules of a domain that match a URL or its page, for any method and any headers."""
+    if not table.rules.all:
+        return frozenset()
+    guards = Guards(table, name := name_of(table.root + path))
+    guards.add_paths(path)
+    guards.cover(name, {})
+    return guards.rules.union(it for it, _ in table.rules.matching(path, 0))
 
 
 def has_same_rules(table: RouteTable, path: str, other: str) -> bool:
     """Return True if the same rules of a domain match two missing files, and none of them has an action."""
-
-    def rules_at(path: str) -> frozenset[CompiledRule]:
-        guards = Guards(table, name := name_of(table.root + path))
-        guards.add_paths(path)
-        guards.cover(name, {})
-        return guards.rules.union(it for it, _ in table.rules.matching(path, 0))
-
-    if not table.rules.all:
-        return True
-    return (found := rules_at(path)) == rules_at(other) and not any(it.rule.has_action for it in found)
+    found = rules_at(table, path)
+    return found == rules_at(table, other) and not any(it.rule.has_action for it in found)
 
 
 class _Matcher:

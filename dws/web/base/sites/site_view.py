@@ -19,11 +19,10 @@ from dws.access.basic_auth import PASSWORD_FILES, AuthFiles, auth_rule_for, name
 from dws.access.replaced_pages import was_served
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
 from dws.client.lookup import LocatedPage, Lookup
-from dws.deploy.hashed_assets import is_hashed_asset
 from dws.protocol.addresses import url_path
 from dws.protocol.names import name_error
 from dws.protocol.releases import PREVIEW, Release, SiteState, state_name
-from dws.protocol.urls import STATE, SUFFIXES, candidates, is_rules_file
+from dws.protocol.urls import STATE, candidates, is_rules_file
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import ClusterConfig, is_in_site
 from dws.web.base.content.release_affinity import (
@@ -60,6 +59,15 @@ class Found(Struct, gc=False):
         return next(filter(self.pages.__contains__, names), None)
 
 
+class Choice(NamedTuple):
+    """The site release chosen for a request, and the `current` one: the active release, or one in preview."""
+
+    site: str
+    release: Release
+    current: Release
+    state: SiteState
+
+
 class ReleasedFile(Struct, frozen=True, gc=False):
     """The facts about a page in a site that uses `dws deploy` which its response depends on.
 
@@ -69,26 +77,14 @@ class ReleasedFile(Struct, frozen=True, gc=False):
             an earlier cookie would load that release's assets into the new page.
         pins_visitors: True if a cookie can select a replaced release.
         has_previews: True if a cookie can select a preview.
-        precompressed: The storage names of the file's .br, .zst and .gz variants by encoding, or None if the
-            page was uploaded directly.
-        is_hashed: True if the page is a file of a release that a bundler has named after its content.
+        choice: The release that has the file, or None if the page was uploaded directly.
     """
 
     cookies: tuple[str, ...]
     cookie_removals: tuple[str, ...]
     pins_visitors: bool
     has_previews: bool
-    precompressed: dict[str, str] | None
-    is_hashed: bool = False
-
-
-class Choice(NamedTuple):
-    """The site release chosen for a request, and the `current` one: the active release, or one in preview."""
-
-    site: str
-    release: Release
-    current: Release
-    state: SiteState
+    choice: Choice | None
 
 
 class SiteView:
@@ -99,7 +95,7 @@ class SiteView:
 
     def __init__(
         self, batcher: LookupBatcher, files: SiteFiles, config: ClusterConfig, visitor: Visitor, root: str,
-        name: str,
+        name: str, choices: dict[str, Choice | None] | None = None,
     ) -> None:  # fmt: skip
         self._config = config
         self._batcher = batcher
@@ -107,7 +103,7 @@ class SiteView:
         self._visitor = visitor
         self._root = root
         self._name = name
-        self._choices: dict[str, Choice | None] = {}
+        self._choices = choices or {}
         """The release chosen for each site, keyed by the name of the file that lists the site's releases."""
         self.lookups: list[Lookup] = []
         """The lookups that this view's results depend on."""
@@ -200,7 +196,7 @@ class SiteView:
         own = await self._files.rules(folder, [*map(found.pages.get, rules_files_of(folder))])
         return rules if own is NO_RULES else FolderRules(rules, folder[len(root) :], own)
 
-    async def released_file(self, name: str) -> ReleasedFile | None:
+    def released_file(self, name: str) -> ReleasedFile | None:
         """Return the release details of a page that was found, or None if no site above it has releases."""
         above = list(self._above(name)) if self._choices else []
         if not above:
@@ -212,15 +208,7 @@ class SiteView:
         cookies = tuple(filter(None, chain(starmap(cookie_for, visits), kept)))
         removals = tuple(filter(None, starmap(cookie_removal, visits)))
         has_previews = any(not release.shown_at for it in above for release in it.state.releases)
-        precompressed = None
-        if choice := self._choice(name):
-            precompressed = {
-                encoding: blob
-                for encoding, suffix in SUFFIXES.items()
-                if (blob := await self._files.blob_of(choice.site, choice.release, name + suffix))
-            }
-        is_hashed = choice is not None and is_hashed_asset(name.removeprefix(choice.site))
-        return ReleasedFile(cookies, removals, bool(pinning), has_previews, precompressed, is_hashed)
+        return ReleasedFile(cookies, removals, bool(pinning), has_previews, self._choice(name))
 
     async def folder(self, prefix: str) -> Folder | None:
         """Return the directory listing of `prefix` in a deployed site, or None outside such sites."""

@@ -34,9 +34,15 @@ from dws.sdk.inputs.content_types import has_suffix
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import ClusterConfig
-from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor, gets_active_release, releases_for
+from dws.web.base.content.release_affinity import (
+    NEW_VISITOR,
+    Visitor,
+    gets_active_release,
+    is_navigation,
+    releases_for,
+)
 from dws.web.base.sites.site_files import ReleaseIndex, SiteFiles, parsed_bytes
-from dws.web.base.sites.site_view import Choice, Found, Pages, SiteView
+from dws.web.base.sites.site_view import Choice, Found, Pages, ReleasedFile, SiteView
 
 _log = logging.getLogger("dws.http.site")
 
@@ -45,6 +51,8 @@ _COMPILING_MAX: Final = 32
 _RECOMPILE_S: Final = 1.0
 #: The approximate memory of a name in a snapshot, with the page that it may have.
 _NAME_BYTES: Final = 400
+#: The kinds of visitors that a snapshot remembers. Clients choose their cookies, so there is no other limit.
+_VISITORS_MAX: Final = 16
 
 
 class Snapshot(Struct, frozen=True):
@@ -57,6 +65,7 @@ class Snapshot(Struct, frozen=True):
         error_pages: The possible names of 404.html in and above `folder`.
         inner_states: The state pages below `folder`.
         listed_at: A position of the catalog that is not later than the listing of `inner_states`.
+        released: The results of `Snapshots.active_file`, by visitor and by whether that opens a document.
     """
 
     folder: str
@@ -71,6 +80,7 @@ class Snapshot(Struct, frozen=True):
     lookups: list[Lookup]
     expires_at: float
     config_checksum: int
+    released: dict[tuple[Visitor, bool], ReleasedFile | None] = {}
 
     def other_releases(self, visitor: Visitor, name: str) -> dict[str, list[Release]]:
         """Return the releases in which a visitor looks for a page, by site, unless that is the active one."""
@@ -83,7 +93,7 @@ class Snapshot(Struct, frozen=True):
     def size_bytes(self) -> int:
         pages = [*self.found.pages.items(), *(it for each in self.lookups for it in each.pages.items())]
         parsed = sum(parsed_bytes(it.size) for name, it in pages if is_rules_file(name) or is_state(name))
-        names = len(self.inner_states) + sum(len(it.names) for it in self.lookups)
+        names = _VISITORS_MAX + len(self.inner_states) + sum(len(it.names) for it in self.lookups)
         return self.index.size_bytes + parsed + _NAME_BYTES * names
 
 
@@ -117,6 +127,22 @@ class Snapshots:
                 self._cached.drop((root, folder))
             return None
         return (snapshot, lookups) if states and snapshot.inner_states.isdisjoint(states) else None
+
+    def active_file(
+        self, config: ClusterConfig, snapshot: Snapshot, visitor: Visitor, root: str, name: str
+    ) -> ReleasedFile | None:
+        """Return the release details of a page, or None if the visitor may prefer an inactive release."""
+        known, key = snapshot.released, (visitor, is_navigation(visitor, name))
+        if key not in known:
+            if len(known) >= _VISITORS_MAX:
+                known.clear()
+            # Of all files, a script is the most likely to come from a replaced release.
+            example = snapshot.folder + ("a.html" if key[1] else "a.js")
+            others = snapshot.other_releases(visitor, example)
+            is_active = all(it[0] is snapshot.states[site].current for site, it in others.items())
+            view = SiteView(self._lookups, self._files, config, visitor, root, example, snapshot.choices)
+            known[key] = view.released_file(example) if is_active else None
+        return known[key]
 
     def request(self, config: ClusterConfig, root: str, site: str, lookups: list[Lookup]) -> None:
         """Start to compile a site that `lookups` have found, unless no lease would cover the result."""

@@ -40,7 +40,7 @@ from dws.routing.actions import (
     Respond,
 )
 from dws.routing.guards import Guard, Guards, restricts
-from dws.routing.matcher import has_same_rules, is_left_to_files, match
+from dws.routing.matcher import has_same_rules, is_left_to_files, match, rules_at
 from dws.routing.table import RouteTable, compile_table
 from dws.tenancy.history import folder_of, history_of
 from dws.web.base.content import builtin_pages
@@ -125,6 +125,8 @@ class Resolver:
         """Return the route of a request that `table.is_for_site` accepts."""
         if key.path.startswith(VERSIONS) and not key.host:
             route = await self._version_url(key.path)
+        elif released := await self._released_route(table, key):
+            route = released
         else:
             reader = SiteReader(self._link, self._live_rules, table, key)
             found = await reader.answer(match(table, key, listings=self._listings))
@@ -138,6 +140,26 @@ class Resolver:
             route.target = await self._target(table, key, found.action, reader, route)
         assign_site(table, key.path, route)
         return route
+
+    async def _released_route(self, table: RouteTable, key: RouteKey) -> Route | None:
+        """Return the route of a deployed file on a domain, if no guard, rule or backend concerns its URL."""
+        link, name = self._link, name_of(key.root + key.path)
+        if not (key.host and table.has_folder) or rules_at(table, key.path):
+            return None
+        if (current := link.snapshots.find(table.config, key.root, name)) is None:
+            return None
+        site, lookups = current
+        if not site.index.may_have(name) or any(map(is_rules_file, (name, *site.index.special_files(name)))):
+            return None
+        if not is_left_to_files(table, key, site.rules, site.found.auth, page_exists=True):
+            return None
+        released = link.snapshots.active_file(table.config, site, key.visitor, key.root, name)
+        choice = released.choice if released else None
+        if not (blob := choice and await link.site_files.blob_of(choice.site, choice.release, name)):
+            return None
+        page = (await link.site_files.locate_blobs([blob]))[blob]
+        target = PageTarget(page, name, site.rules, site.found.auth, released)
+        return Route(target, (), lookups, site.expires_at)
 
     def stand_in(self, table: RouteTable, key: RouteKey) -> RouteKey | None:
         """Return the key of a fixed URL in the same deployed site, if a URL on a domain is simply missing.
@@ -229,7 +251,7 @@ class Resolver:
         self, table: RouteTable, key: RouteKey, file: File, reader: SiteReader, route: Route
     ) -> PageTarget:
         view, found, files = reader.sources[file.name]
-        page, released = found.pages[file.name], await view.released_file(file.name)
+        page, released = found.pages[file.name], view.released_file(file.name)
         if page.name == file.name and not key.host:
             self._remember_if_public(route, page)
         if released and files.question.is_live:

@@ -15,7 +15,7 @@ from dws.access.site_rules import NO_RULES
 from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
-from dws.deploy.hashed_assets import overrides_lifetime
+from dws.deploy.hashed_assets import is_hashed_asset, overrides_lifetime
 from dws.protocol.messages import Record
 from dws.protocol.urls import SUFFIXES, page_name_error, uncompressed
 from dws.sdk.inputs.content_types import bare_type, content_type
@@ -34,7 +34,7 @@ from dws.web.base.content.conditional import (
     private_headers,
     representation_of,
 )
-from dws.web.base.content.encodings import is_compressible
+from dws.web.base.content.encodings import cheapest_of, is_compressible
 from dws.web.base.content.stored_headers import stored_headers
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_view import Pages, ReleasedFile
@@ -82,7 +82,7 @@ class VariantSelector:
                     representation = as_precompressed(encoded, source.record)
                     break
             if may_compress and source is target.page:
-                compression = encodings[0]
+                compression = cheapest_of(encodings)
                 representation = representation_of(record, compression)
         representation = as_restored(representation, max(target.page.restored_at, source.restored_at))
         if target.released is not None:
@@ -103,16 +103,18 @@ class VariantSelector:
         Files with different access rules are ignored, and so are the stored files of a bucket that is not a
         site. The caller must verify their content.
         """
-        blobs = target.released.precompressed if target.released else None
+        choice, site_files = target.released and target.released.choice, self._link.site_files
         own = target.name
         names = {encoding: own + end for encoding, end in SUFFIXES.items() if not page_name_error(own + end)}
         # A 404 page is not worth another lookup for each missing URL.
         config, is_wanted = self._link.watch.config, names and not (target.is_exact or route.is_missing)
-        if not is_wanted or (blobs is None and not is_in_site(config.buckets, own)):
+        if not is_wanted or (choice is None and not is_in_site(config.buckets, own)):
             return {}
-        if blobs is not None:
-            located = await self._link.site_files.locate_blobs(list(blobs.values()))
-            pages: Pages = {own + SUFFIXES[encoding]: located[blob] for encoding, blob in blobs.items()}
+        if choice is not None:
+            found = {it: await site_files.blob_of(choice.site, choice.release, it) for it in names.values()}
+            blobs = {name: blob for name, blob in found.items() if blob}
+            located = await site_files.locate_blobs(list(blobs.values()))
+            pages: Pages = {name: located[blob] for name, blob in blobs.items()}
         else:
             pages = await self._locate_beside(route, target, list(names.values()))
         files = {}
@@ -196,8 +198,10 @@ def response_headers(
 def _is_immutable(target: PageTarget, variant: Variant) -> bool:
     """Return True if caches may keep a response for good, provided that the page is public."""
     released, removed = target.released, variant.removed_headers
-    if released is None or not released.is_hashed or target.is_substitute:
+    if released is None or released.choice is None or target.is_substitute:
         return target.is_exact
+    if not is_hashed_asset(target.name.removeprefix(released.choice.site)):
+        return False
     # A shared cache could hand the cookie of this release to visitors long after the next deploy.
     cookies = released.cookie_removals if "set-cookie" in removed else released.cookies
     return not cookies and not overrides_lifetime(dict(variant.site_headers), removed)

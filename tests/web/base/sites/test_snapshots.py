@@ -14,6 +14,7 @@ from dws.protocol.messages import List, Locate
 from dws.protocol.releases import preview_path
 from dws.web.base.content import release_affinity
 from dws.web.base.sites import snapshots
+from dws.web.sites.static import resolver
 from tests.access.test_basic_auth import basic
 from tests.web.sites.static import test_pipeline
 from tests.web.sites.static.test_pipeline import PASSWORD, TEXT, reads
@@ -228,6 +229,39 @@ def test_missing_urls_share_a_route_only_if_they_get_the_same_response(play, sen
         for path, method, fields in product(paths, ("GET", "HEAD", "POST"), ([], [SCRIPT])):
             expected = await plain(path, *fields, method=method)
             assert await get(path, *fields, method=method) == expected, (path, method, fields)
+
+    play(story)
+
+
+def test_file_skips_the_matcher_only_if_it_gets_the_same_response(play, sent, deploy, monkeypatch):
+    folders = ("", "team/", "staff/", "closed/", "marked/", "blocked/", "tagged/", "by-header/")
+    names = [folder + name for folder in folders for name in ("a.js", "index.html")]
+    control = {
+        "team/_headers": PASSWORD, "_redirects": b"/* /index.html 200",
+        "_headers": b"/marked/*\n  X-Marked: 1\n/closed/*\n  Basic-Auth: ann:one\n",
+    }  # fmt: skip
+    rules = [
+        dws.Rule(path="/blocked/*", block=True), dws.Rule(path="/tagged/*", response_headers={"X-Tag": "1"}),
+        dws.Rule(path="/by-header/*", match_headers={"x-bot": "*"}, block=True),
+    ]  # fmt: skip
+
+    async def story(bench):
+        host = "direct.example.org"
+        await deploy(bench, "/direct", control | dict.fromkeys(names, b"old"), domains=[host])
+        get, plain = partial(bench.gateway(), host=host), partial(bench.gateway(), host=host)
+        bench.gateways[1][0].link.snapshots.request = lambda *_: None
+        old = "Cookie: " + (await plain("/")).header("set-cookie").partition(";")[0]
+        await deploy(bench, "/direct", control | dict.fromkeys([*names, "_app/immutable/a.js"], TEXT))
+        new = "Cookie: " + (await plain("/")).header("set-cookie").partition(";")[0]
+        await bench.client.set_password("/direct/staff/", "bob", "a long password")
+        await bench.client.set_domain(host, rules=rules)
+        await without_lookups(get, sent)
+        with monkeypatch.context() as patch:
+            patch.delattr(resolver, "match")
+            assert (await get("/marked/a.js", SCRIPT, new)).body == TEXT
+        paths = [*names, *folders, "_app/immutable/a.js", "_headers"]
+        for path, kind, cookie in product(paths, (SCRIPT, "Accept: text/html"), ([], [old], [new])):
+            assert await get(f"/{path}", kind, *cookie) == await plain(f"/{path}", kind, *cookie), path
 
     play(story)
 
