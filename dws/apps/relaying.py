@@ -13,7 +13,8 @@ from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, Up
 from dws.web.proxy.dialer import Dialer, NotConnected
 from dws.web.proxy.relay import Relay
 from dws.web.proxy.request_head import Request
-from dws.web.server.headers import Headers, HttpError, Spelling
+from dws.web.proxy.response_fields import ResponseFields
+from dws.web.server.headers import HttpError
 from dws.web.server.writer import ClientGone
 
 #: The worker's own timeout, which answers 504 and logs the request, ends a request before the relay's does.
@@ -22,6 +23,8 @@ _TIMEOUT_MARGIN_S: Final = 30.0
 
 class _Visitor(HttpCall):
     """A request from a gateway, as the visitor of a relay."""
+
+    pass_on = None
 
     @property
     def part_bytes(self) -> int:
@@ -34,12 +37,13 @@ class _Visitor(HttpCall):
     async def read(self) -> bytes:
         return await self._wait_for_value(self.exchange.receive)
 
-    async def respond(self, status: int, headers: Headers, names: Spelling, part: bytes, more: bool) -> None:
-        self.begin(status, *checked_headers(headers))
+    async def respond(self, status: int, fields: ResponseFields, part: bytes, more: bool) -> None:
+        self.begin(status, *checked_headers(fields.headers()))
         await self._send_body(part, more)
 
-    def switch(self, protocol: str, headers: Headers, names: Spelling) -> None:
-        self.begin(SWITCHING_PROTOCOLS, [("upgrade", protocol), *checked_headers(headers)[0]], -1)
+    def switch(self, fields: ResponseFields, upstream: UpstreamConnection) -> None:
+        protocol = fields.get("upgrade").decode("latin-1")
+        self.begin(SWITCHING_PROTOCOLS, [("upgrade", protocol), *checked_headers(fields.headers())[0]], -1)
         self.flush()
 
     async def write(self, part: bytes, more: bool) -> None:

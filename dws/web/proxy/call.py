@@ -7,8 +7,8 @@ from typing import Final, Protocol
 from dws.protocol.app_streams import can_reconnect, is_event_stream
 from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
 from dws.web.proxy.request_head import Request
-from dws.web.server.forwarding import filter_response_headers
-from dws.web.server.headers import Headers, Spelling
+from dws.web.proxy.response_fields import ResponseFields
+from dws.web.server.exchange import PassOn
 from dws.web.server.writer import ClientGone
 
 _LAST_CHUNK: Final = b"0\r\n\r\n"
@@ -21,17 +21,21 @@ class Visitor(Protocol):
     def part_bytes(self) -> int:
         """The size of the response parts that suits the client's speed."""
 
+    @property
+    def pass_on(self) -> PassOn | None:
+        """Takes the parts of a stream as they arrive, in place of `write`, while the client keeps up."""
+
     def is_gone(self) -> bool:
         """Return True if the client no longer waits for the response."""
 
     async def read(self) -> bytes:
         """Return the next bytes of the request body, or after `switch` of the connection. b"" is the end."""
 
-    async def respond(self, status: int, headers: Headers, names: Spelling, part: bytes, more: bool) -> None:
+    async def respond(self, status: int, fields: ResponseFields, part: bytes, more: bool) -> None:
         """Send the head and the first part, which may be empty."""
 
-    def switch(self, protocol: str, headers: Headers, names: Spelling) -> None:
-        """Send the status 101."""
+    def switch(self, fields: ResponseFields, upstream: UpstreamConnection) -> None:
+        """Send the status 101. While `read` waits, the visitor may write to `upstream` itself."""
 
     async def write(self, part: bytes, more: bool) -> None:
         """Send the next part, and wait until it has left this process's memory."""
@@ -76,23 +80,21 @@ class Call:
             if not request.upgrade or (self._upload is not None and not await self._upload):
                 raise UpstreamError("it switched protocols unexpectedly")
         self.is_stream = connection.status == SWITCHING_PROTOCOLS or (
-            not connection.is_complete and is_event_stream(connection.headers)
+            not connection.is_complete and is_event_stream(connection.fields.headers())
         )
 
     async def relay_response(self, connection: UpstreamConnection) -> None:
         """Pass the response on. Raises UpstreamError if it is incomplete."""
         visitor = self.visitor
-        headers = filter_response_headers(connection.headers, keeps_length=True)
         if connection.status == SWITCHING_PROTOCOLS:
-            headers = [it for it in headers if it[0] != "content-length"]
-            visitor.switch(dict(connection.headers)["upgrade"], headers, connection.spelling)
+            visitor.switch(connection.fields, connection)
             self._upload = asyncio.create_task(self._send_plain_bytes(connection))
             more = True
         else:
             more = not connection.is_complete
-            await visitor.respond(connection.status, headers, connection.spelling, connection.take(), more)
+            await visitor.respond(connection.status, connection.fields, connection.take(), more)
         while more:
-            part = await connection.read(visitor.part_bytes)
+            part = await connection.read(visitor.part_bytes, visitor.pass_on)
             more = not connection.is_complete
             await visitor.write(part, more)
             del part  # The wait for the next part can be long.

@@ -16,7 +16,9 @@ import httptools
 
 from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.limits import HEAD_MAX_BYTES, KIB
-from dws.web.server.headers import WITHOUT_BODY, Headers, Spelling
+from dws.web.proxy.response_fields import ResponseFields
+from dws.web.server.exchange import PassOn
+from dws.web.server.headers import WITHOUT_BODY
 from dws.web.server.tls import Tls
 from dws.web.server.writer import undelivered_bytes
 
@@ -43,7 +45,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     One coroutine may read while another one writes. `buffer` may be shared within a thread.
 
     Attributes:
-        status: The status of the response, or 0 until its head is complete.
+        status: The status of the response, or 0 until its head is complete. It then has `fields` too.
         is_complete: True if the response, or the input of plain bytes, has ended as it should.
         is_reusable: True if nothing so far forbids another request after this response.
         is_closed: True if no more input can arrive.
@@ -52,14 +54,15 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     _transport: asyncio.Transport
     _descriptor: int
+    fields: ResponseFields
 
     def __init__(self, buffer: memoryview, tls: Tls | None = None) -> None:
         self.status = 0
-        self.headers: Headers = []
-        self.spelling = Spelling()
         self.is_complete = self.is_reusable = self.is_closed = False
         self.on_open: Callable[[asyncio.BaseTransport], None] | None = None
         self.on_close: Callable[[], object] | None = None
+        self._pass_on: PassOn | None = None
+        self._raw_fields: list[bytes] = []
         self._buffer = buffer
         self._loop = asyncio.get_running_loop()  # kept, because looking it up costs a system call
         self._tls, self._is_in_handshake = tls, tls is not None
@@ -69,7 +72,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self._parts_bytes = 0
         self._framing_bytes = 0
         """The bytes received since the last part of a body. httptools buffers a header until it ends."""
-        self._is_head = self._ends_with_close = self._is_paused = False
+        self._is_head = self._ends_with_close = self._is_paused = self._is_parser_ready = False
         self._error: Exception | None = None
         self._readable: asyncio.Future[None] | None = None
         self._writable: asyncio.Future[None] | None = None
@@ -90,14 +93,18 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     def send_request(self, data: bytes, *, is_head: bool) -> None:
         """Send the start of a request, and parse the input as its response."""
-        self.status, self.headers, self.is_complete, self._framing_bytes = 0, [], False, 0
-        self._is_head, self._read_bytes, self.spelling = is_head, _FIRST_READ_BYTES, Spelling()
-        self._parser = httptools.HttpResponseParser(self)
+        self.status, self.is_complete, self._framing_bytes = 0, False, 0
+        self._is_head, self._read_bytes = is_head, _FIRST_READ_BYTES
+        if not self._is_parser_ready:  # after HEAD, the parser still expects a body
+            self._parser = httptools.HttpResponseParser(self)
+        self._is_parser_ready = False
         self.write(data)
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes) -> bool:
+        """Send or buffer bytes. Return False if the caller should wait for `drained`."""
         if not self._transport.is_closing():
             self._transport.writelines(self._tls.encrypt(data) if self._tls else [data])
+        return self._writable is None
 
     async def drained(self) -> bool:
         """Wait until the kernel has taken all output. Return False if the connection has closed instead."""
@@ -124,7 +131,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             raise
 
     async def response(self) -> None:
-        """Wait for `status` and `headers`. Raises UpstreamError, or the error given to `abort`."""
+        """Wait for `status` and `fields`. Raises UpstreamError, or the error given to `abort`."""
         while not self.status:
             await self._wait()
 
@@ -133,11 +140,17 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         parts, self._parts, self._parts_bytes = self._parts, [], 0
         return b"".join(parts)
 
-    async def read(self, max_bytes: int) -> bytes:
-        """Return about `max_bytes` or fewer, or b"" at the end. Raises like `response`."""
+    async def read(self, max_bytes: int, pass_on: PassOn | None = None) -> bytes:
+        """Return about `max_bytes` or fewer, or b"" at the end. Raises like `response`.
+
+        While this waits, `pass_on` takes the input instead. When that returns False, the result may be b"".
+        """
         self._read_bytes = max_bytes
         while not (self._parts or self.is_complete):
+            self._pass_on = pass_on
             await self._wait()
+            if pass_on is not None:
+                break
         return self.take()
 
     def close(self) -> None:
@@ -165,8 +178,10 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self._transport.resume_reading()
 
     def _wake(self) -> None:
+        self._pass_on = None
         if self._readable is not None and not self._readable.done():
             self._readable.set_result(None)
+        self._readable = None
 
     def _finish(self, error: Exception | None) -> None:
         if not self.is_closed:
@@ -256,7 +271,10 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self.on_body(bytes(data))
         else:
             self._parse(self._parser, data)
-        self._wake()
+        if self._readable is None:
+            return
+        if self._pass_on is None or self.is_complete or not self._pass_on(self.take()):
+            self._wake()
 
     def _parse(self, parser: httptools.HttpResponseParser, data: bytes | memoryview) -> None:
         self._framing_bytes += len(data)
@@ -269,9 +287,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             cause = error.__context__ if isinstance(error, httptools.HttpParserCallbackError) else error
             self.abort(UpstreamError(f"its response is not valid HTTP/1.1: {cause}"))
         else:
-            if self.is_complete:
-                self._parser = None  # this breaks a reference cycle
-            elif self._framing_bytes > HEAD_MAX_BYTES:
+            if not self.is_complete and self._framing_bytes > HEAD_MAX_BYTES:
                 self.abort(UpstreamError(f"its headers are too large (limit: {HEAD_MAX_BYTES:,} bytes)"))
 
     # -- called by httptools -------------------------------------------------------------------------
@@ -282,22 +298,20 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if not self.status:  # later fields are trailers
-            spelled = name.decode("latin-1")
-            self.spelling[lower := spelled.lower()] = spelled
-            self.headers.append((lower, value.decode("latin-1").rstrip(" \t")))
+            self._raw_fields += name, value.rstrip(b" \t")
 
     def on_headers_complete(self) -> None:
         assert self._parser is not None
-        status, fields = self._parser.get_status_code(), self.spelling
+        status, raw, self._raw_fields = self._parser.get_status_code(), self._raw_fields, []
         if status < 100 or (status == SWITCHING_PROTOCOLS and not self._parser.should_upgrade()):
             raise ValueError(f"unexpected status {status}")
         if status < 200 and status != SWITCHING_PROTOCOLS:
-            self.headers, self.spelling = [], Spelling()
             return
-        if "transfer-encoding" in fields:
-            if [it.lower() for name, it in self.headers if name == "transfer-encoding"] != ["chunked"]:
-                raise ValueError("its Transfer-Encoding is not chunked")
-        self._ends_with_close = "transfer-encoding" not in fields and "content-length" not in fields
+        self.fields = fields = ResponseFields(raw)
+        is_chunked = "transfer-encoding" in fields.spelling
+        if is_chunked and fields.get("transfer-encoding").lower() != b"chunked":
+            raise ValueError("its Transfer-Encoding is not chunked")
+        self._ends_with_close = not (is_chunked or "content-length" in fields.spelling)
         self.status, self.is_reusable, self._framing_bytes = status, self._parser.should_keep_alive(), 0
         self.is_complete = self._is_head or status in WITHOUT_BODY
 
@@ -310,4 +324,4 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self._framing_bytes = 0
 
     def on_message_complete(self) -> None:
-        self.is_complete = bool(self.status)
+        self.is_complete = self._is_parser_ready = bool(self.status)

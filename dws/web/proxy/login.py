@@ -16,10 +16,11 @@ from dws.protocol.limits import MIB
 from dws.protocol.urls import normalize_path
 from dws.routing.admission import Login
 from dws.web.base.content.conditional import private_headers
-from dws.web.proxy.connection import UpstreamError
+from dws.web.proxy.connection import UpstreamConnection, UpstreamError
 from dws.web.proxy.request_head import Request
+from dws.web.proxy.response_fields import ResponseFields
 from dws.web.server.exchange import Exchange
-from dws.web.server.headers import NO_STORE, READS, Headers, HttpError, Spelling, is_header
+from dws.web.server.headers import NO_STORE, READS, Headers, HttpError, is_header
 
 TIMEOUT_S: Final = 15.0
 _BODY_MAX_BYTES: Final = MIB
@@ -33,14 +34,18 @@ _NOT_SENT: Final = (
 _CREDENTIALS: Final = ("authorization", "cookie")
 
 
-def question_headers(exchange: Exchange, copied: Iterable[str]) -> dict[str, str | None]:
-    """Return the changes to the visitor's headers for the service. Raises HttpError."""
+def question_headers(exchange: Exchange) -> tuple[tuple[str, str], ...]:
+    """Return the headers that describe the visitor's request to the service. Raises HttpError."""
     if _PARENT_SEGMENT.search(exchange.path):
         # The service may decide by the path, and could read it differently than the backend does.
         raise HttpError(400, "the path is ambiguous; remove its `..` segments")
+    return ("X-Forwarded-Method", exchange.method), ("X-Forwarded-Uri", _uri(exchange))
+
+
+def withheld_headers(copied: Iterable[str]) -> dict[str, None]:
+    """Return the changes that remove those of the visitor's headers that the service must not get."""
     # Some services echo the headers of the request in their response.
-    removed = dict.fromkeys((*_NOT_SENT, *(it for it in copied if it not in _CREDENTIALS)))
-    return removed | {"x-forwarded-method": exchange.method, "x-forwarded-uri": _uri(exchange)}
+    return dict.fromkeys((*_NOT_SENT, *(it for it in copied if it not in _CREDENTIALS)))
 
 
 def _uri(exchange: Exchange) -> str:
@@ -53,6 +58,7 @@ class Answer:
     """The response of a login service. It is the `Visitor` of the relay that asks the service."""
 
     part_bytes = PART_MIN_BYTES
+    pass_on = None
 
     def __init__(self, exchange: Exchange) -> None:
         self._status = 0
@@ -67,10 +73,10 @@ class Answer:
     async def read(self) -> bytes:
         return b""
 
-    async def respond(self, status: int, headers: Headers, names: Spelling, part: bytes, more: bool) -> None:
-        self._status, self._headers, self._body = status, headers, part
+    async def respond(self, status: int, fields: ResponseFields, part: bytes, more: bool) -> None:
+        self._status, self._headers, self._body = status, fields.headers(), part
 
-    def switch(self, protocol: str, headers: Headers, names: Spelling) -> None:
+    def switch(self, fields: ResponseFields, upstream: UpstreamConnection) -> None:
         raise UpstreamError("it switched protocols unexpectedly")
 
     async def write(self, part: bytes, more: bool) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from typing import Final
 
@@ -10,7 +10,8 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dws.errors import DwsError, IntegrityError, TryAgain
-from dws.protocol.limits import PROXIES_MAX
+from dws.primitives.cache import Section
+from dws.protocol.limits import KIB, PROXIES_MAX
 from dws.protocol.messages import ProxyReport
 from dws.routing.admission import Login
 from dws.routing.rules import rule_proxies
@@ -26,10 +27,10 @@ from dws.web.proxy.connection import UpstreamError
 from dws.web.proxy.connector import Connector
 from dws.web.proxy.dialer import NotConnected
 from dws.web.proxy.header_rules import for_error_page
-from dws.web.proxy.login import TIMEOUT_S, Answer, question_headers
+from dws.web.proxy.login import TIMEOUT_S, Answer, question_headers, withheld_headers
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.relay import Relay
-from dws.web.proxy.request_head import HeaderChanges, changed_headers
+from dws.web.proxy.request_head import HeaderChanges, Request, changed_headers
 from dws.web.proxy.translate import AppRoute, forwarded_request
 from dws.web.proxy.visitor import HttpVisitor
 from dws.web.server.exchange import Exchange
@@ -45,6 +46,10 @@ _WARN_EVERY_S: Final = 1.0
 _ERROR_PAGE_RETRY_S: Final = 5.0
 #: A site's page may load its own styles and images, which the policy of the built-in pages would forbid.
 _OWN_PAGE_HEADERS: Final[Headers] = [("content-type", "text/html; charset=utf-8"), NO_STORE, NOSNIFF]
+#: The share of the cache for translated request headers, and the memory of an entry and of each header in it.
+_HEADS_SHARE: Final = 1 / 32
+_HEAD_BYTES: Final = 2 * KIB
+_FIELD_BYTES: Final = 300
 _TITLES: Final = {502: "Bad gateway", 503: "Service unavailable", 504: "Gateway timeout"}
 
 
@@ -78,6 +83,7 @@ class Proxies:
         self._removed: list[Relay] = []
         """The relays of removed proxies that still have requests."""
         self._connector = Connector(link, memory, self._records.get)
+        self._heads: Section[Hashable, Request] = Section(link.cache.split_off(_HEADS_SHARE))
         self._watches_all = False
 
     def watch_all(self) -> None:
@@ -128,17 +134,9 @@ class Proxies:
             _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
         entry, visitor = self._entry(record), None
-        request = forwarded_request(
-            exchange,
-            record.path,
-            route.path,
-            self._own_origins,
-            self._proxies,
-            hides_credentials,
-            route.vouched,
-        )
-        request.target, request.spelling = route.target(exchange), exchange.spelling
-        request.changes, request.base_path = route.request_headers, record.base_path
+        head = self._head(exchange, record.path, hides_credentials, route.vouched, route.request_headers)
+        request = replace(head, method=exchange.method, path=route.path, target=route.target(exchange))
+        request.base_path = record.base_path
         if exchange.known.upgrade:
             request.upgrade = upgrade_of(exchange)
         try:
@@ -168,11 +166,9 @@ class Proxies:
         """Ask a login service about a request, and return the headers that it sets. Raises HttpError."""
         if (record := self._records.get(login.proxy)) is None:
             raise HttpError(503, "the site's settings have just changed; retry later", (RETRY_AFTER,))
-        entry, answer, changes = self._entry(record), Answer(exchange), question_headers(exchange, copied)
-        question = forwarded_request(
-            exchange, "", "", self._own_origins, self._proxies, hides_credentials, changes
-        )
-        question.method, question.target, question.size = "GET", login.target, 0
+        entry, answer, own = self._entry(record), Answer(exchange), question_headers(exchange)
+        head = self._head(exchange, "", hides_credentials, withheld_headers(copied))
+        question = replace(head, method="GET", target=login.target, size=0, own_headers=own)
         try:
             with self._memory.admit(exchange, record.name):
                 await entry.relay.forward(question, answer)
@@ -199,6 +195,24 @@ class Proxies:
         for relay in (*self._removed, *(it.relay for it in self._entries.values())):
             relay.close()
         self._connector.close()
+
+    def _head(
+        self, exchange: Exchange, root: str, hides_credentials: bool, vouched: HeaderChanges | None,
+        changes: HeaderChanges | None = None,
+    ) -> Request:  # fmt: skip
+        """Return the shared template of a request. Clients repeat their headers, so the result is cached."""
+        key = (
+            exchange.head_key, root, hides_credentials, tuple(vouched.items()) if vouched else (),
+            tuple(changes.items()) if changes else (),
+        )  # fmt: skip
+        if (head := self._heads.get(key)) is None:
+            origins, proxies = self._own_origins, self._proxies
+            head = forwarded_request(exchange, root, "", origins, proxies, hides_credentials, vouched)
+            head.spelling, head.changes = exchange.spelling, changes
+            # The key, the decoded headers and the serialized ones each hold a copy.
+            texts = (name + (it or "") for name, it in (*exchange.headers.items(), *key[3], *key[4]))
+            self._heads.put(key, head, _HEAD_BYTES + sum(_FIELD_BYTES + 3 * len(it) for it in texts))
+        return head
 
     def _unsealed(self, proxy: Proxy) -> Proxy:
         """Return a proxy with its request headers decrypted, or unchanged if they are for other keys."""

@@ -1,7 +1,7 @@
 """The request line and the headers with which a visitor's request reaches an upstream. There is no I/O."""
 
 import re
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from typing import Final
 from urllib.parse import quote, unquote
 
@@ -32,6 +32,9 @@ class Request(Struct):
         vouched: The names of the headers that dws itself has set, and that an upstream may therefore trust.
         changes: What a domain's rules do to the other headers.
         base_path: What precedes the path that the upstream gets.
+        own_headers: The headers that dws adds to this one request.
+        serialized: The proxy's changes and the other headers after them, by Host header and `strip_prefix`.
+            Copies of a request that have the same client and headers share this.
     """
 
     method: str
@@ -50,6 +53,8 @@ class Request(Struct):
     vouched: Container[str] = ()
     changes: HeaderChanges | None = None
     base_path: str = ""
+    own_headers: tuple[tuple[str, str], ...] = ()
+    serialized: dict[tuple[str, bool], tuple[HeaderChanges, str]] = field(default_factory=dict)
 
 
 def changed_headers(headers: Headers, changes: HeaderChanges) -> Headers:
@@ -82,7 +87,25 @@ def request_head(request: Request, upstream: Upstream, changes: HeaderChanges) -
 
     The framing is derived from the body's size alone, so the upstream cannot read it differently.
     """
-    forwarded, via, has_length = "", [], request.method in _EXPECT_BODY
+    host = upstream.tls_authority if upstream.scheme == "https" else request.host or upstream.host
+    known = request.serialized.get(key := (host, upstream.strip_prefix))
+    if known is None or known[0] is not changes:
+        known = request.serialized[key] = changes, _header_lines(request, *key, changes)
+    target, own = request.base_path + upstream_target(request, upstream.strip_prefix), request.own_headers
+    if not _TARGET.fullmatch(target):
+        raise HttpError(400, "the request's target contains a space or a line break")
+    if request.upgrade:
+        own += ("Connection", "Upgrade"), ("Upgrade", request.upgrade)
+    if request.size < 0:
+        own += (("Transfer-Encoding", "chunked"),)
+    elif request.size or request.method in _EXPECT_BODY or ("content-length", "0") in request.headers:
+        own += (("Content-Length", str(request.size)),)
+    head = f"{request.method} {target} HTTP/1.1\r\n{known[1]}{_lines(own) if own else ''}\r\n"
+    return head.encode("latin-1", "replace")
+
+
+def _header_lines(request: Request, host: str, strip_prefix: bool, changes: HeaderChanges) -> str:
+    forwarded, via = "", []
     kept: Headers = []
     for name, value in request.headers:
         if name not in _REPLACED:
@@ -92,17 +115,14 @@ def request_head(request: Request, upstream: Upstream, changes: HeaderChanges) -
             forwarded = value  # the last one is the gateway's own
         elif name == "via":
             via.append(value)
-        elif name == "content-length":
-            has_length = True
     hops = ", ".join(via)
     if hops.count(" dws") >= _HOPS_MAX:
         raise HttpError(502, "an upstream leads back to this proxy; use the application's own address")
     client = split_netloc(request.client)[0]
     own = (
-        ("Host", upstream.tls_authority if upstream.scheme == "https" else request.host or upstream.host),
-        ("Forwarded", forwarded), ("X-Forwarded-For", client), ("X-Real-IP", client),
+        ("Host", host), ("Forwarded", forwarded), ("X-Forwarded-For", client), ("X-Real-IP", client),
         ("X-Forwarded-Host", request.host), ("X-Forwarded-Proto", request.scheme),
-        ("X-Forwarded-Prefix", quote(request.root, _IN_PATH) if upstream.strip_prefix else ""),
+        ("X-Forwarded-Prefix", quote(request.root, _IN_PATH) if strip_prefix else ""),
     )  # fmt: skip
     headers = [it for it in own if it[1]] + kept
     if request.changes:
@@ -110,16 +130,11 @@ def request_head(request: Request, upstream: Upstream, changes: HeaderChanges) -
         changes = {**changes, **of_rules}
     if changes:
         headers = changed_headers(headers, {usual_spelling(name): it for name, it in changes.items()})
-    if hops:
-        headers.append(("Via", hops))
-    if request.upgrade:
-        headers += ("Connection", "Upgrade"), ("Upgrade", request.upgrade)
-    if request.size < 0:
-        headers.append(("Transfer-Encoding", "chunked"))
-    elif request.size or has_length:
-        headers.append(("Content-Length", str(request.size)))
-    target = request.base_path + upstream_target(request, upstream.strip_prefix)
-    head = "\r\n".join([f"{request.method} {target} HTTP/1.1", *map(": ".join, headers), "\r\n"])
-    if not (_TARGET.fullmatch(target) and head.count("\n") == head.count("\r") == len(headers) + 2):
-        raise HttpError(400, "the request's target or headers contain a space or a line break")
-    return head.encode("latin-1", "replace")
+    return _lines([*headers, ("Via", hops)] if hops else headers)
+
+
+def _lines(headers: Sequence[tuple[str, str]]) -> str:
+    lines = "\r\n".join([*map(": ".join, headers), ""])
+    if not lines.count("\n") == lines.count("\r") == len(headers):
+        raise HttpError(400, "the request's headers contain a line break")
+    return lines

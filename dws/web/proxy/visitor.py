@@ -2,13 +2,16 @@
 
 from dws.protocol.app_streams import PART_MAX_BYTES, PART_MIN_BYTES, is_event_stream
 from dws.tenancy.records import Proxy
+from dws.web.base.content.encodings import is_compressible
 from dws.web.proxy.compression import GzipStream, compress_stream, compress_whole
+from dws.web.proxy.connection import UpstreamConnection
 from dws.web.proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
 from dws.web.proxy.request_head import Request, changed_headers
+from dws.web.proxy.response_fields import ResponseFields
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
-from dws.web.server.exchange import Exchange, Stream
+from dws.web.server.exchange import BODY_READ_BYTES, Exchange, PassOn, Stream
 from dws.web.server.headers import Headers, HttpError, Spelling
 from dws.web.server.writer import ClientGone
 
@@ -18,12 +21,13 @@ class HttpVisitor:
 
     # Most requests never change most of these, so class attributes save time per request.
     part_bytes = PART_MIN_BYTES
+    pass_on: PassOn | None = None
     _body: BodyReader | None = None
     _stream: Stream | None = None
     _encoder: GzipStream | None = None
     _upload_size: PartSize | None = None
     _download_size: PartSize | None = None
-    _is_switched = False
+    _switched_to: UpstreamConnection | None = None
 
     def __init__(self, exchange: Exchange, route: AppRoute, proxy: Proxy, memory: AppMemory) -> None:
         self._exchange = exchange
@@ -48,13 +52,15 @@ class HttpVisitor:
 
     def is_gone(self) -> bool:
         exchange = self._exchange
-        if exchange.is_answered or self._is_switched:
+        if exchange.is_answered or self._switched_to is not None:
             return exchange.is_answered
         # A connection is not read while its upload waits, so only the kernel knows that it has closed.
         return exchange.connection.left.is_set() if exchange.is_received else not exchange.is_awaited()
 
     async def read(self) -> bytes:
-        if self._is_switched:
+        if (upstream := self._switched_to) is not None:
+            while await upstream.drained() and not self._exchange.is_readable:
+                await self._exchange.wait_for_body(BODY_READ_BYTES, upstream.write)
             try:
                 return await anext(self._exchange, b"")
             except ClientGone:
@@ -66,15 +72,19 @@ class HttpVisitor:
         size.moved(len(part))
         return part
 
-    async def respond(self, status: int, headers: Headers, names: Spelling, part: bytes, more: bool) -> None:
+    async def respond(self, status: int, fields: ResponseFields, part: bytes, more: bool) -> None:
         exchange, compresses = self._exchange, self._proxy.compress
-        headers = self._changed(status, headers)
         if status >= 400:
             exchange.reason = "the upstream itself responded with this status"
+        # Without a body, the upstream's Content-Length may describe the body of a GET.
+        if part and not (more or self._may_change(fields, len(part))):
+            exchange.response_prepared(status, fields.head(status, len(part)), part)
+            return
+        headers = self._changed(status, fields.headers())
         if not more:
             if compresses:
                 headers, part = compress_whole(exchange, status, headers, part)
-            exchange.response_bytes(status, self._head(headers, names), part)
+            exchange.response_bytes(status, self._head(headers, fields.spelling), part)
             return
         if is_event_stream(headers):
             self._count_as_stream()
@@ -85,14 +95,19 @@ class HttpVisitor:
                 self._download_size.moved(PART_MAX_BYTES)
         if compresses:
             headers, self._encoder = compress_stream(exchange, status, headers, self._proxy.name)
-        self._stream = exchange.response_stream(status, self._head(headers, names))
+        self._stream = exchange.response_stream(status, self._head(headers, fields.spelling))
+        if self._download_size is None:
+            self.pass_on = self._stream.send_now
         await self.write(part, more)
 
-    def switch(self, protocol: str, headers: Headers, names: Spelling) -> None:
+    def switch(self, fields: ResponseFields, upstream: UpstreamConnection) -> None:
         self._count_as_stream()
-        headers = self._head(self._changed(101, headers), names)
-        self._stream = self._exchange.switch_protocols(protocol, headers)
-        self._is_switched, self.part_bytes = True, 4 * PART_MIN_BYTES
+        headers = [it for it in self._changed(101, fields.headers()) if it[0] != "content-length"]
+        protocol = fields.get("upgrade").decode("latin-1")
+        self._stream = stream = self._exchange.switch_protocols(
+            protocol, self._head(headers, fields.spelling)
+        )
+        self._switched_to, self.pass_on, self.part_bytes = upstream, stream.send_now, 4 * PART_MIN_BYTES
 
     async def write(self, part: bytes, more: bool) -> None:
         assert self._stream is not None
@@ -103,6 +118,13 @@ class HttpVisitor:
         if self._download_size is not None:
             self._download_size.moved(len(part))
             self.part_bytes = self._download_size.size_bytes
+
+    def _may_change(self, fields: ResponseFields, size_bytes: int) -> bool:
+        """Return False only if `_changed` and compression would leave a whole response as it is."""
+        proxy, route = self._proxy, self._route
+        if proxy.response_headers or route.header_rules is not None or route.is_private:
+            return True
+        return proxy.compress and is_compressible(fields.get("content-type").decode("latin-1"), size_bytes)
 
     def _changed(self, status: int, headers: Headers) -> Headers:
         if changes := self._proxy.response_headers:

@@ -92,7 +92,8 @@ class Connection(asyncio.BufferedProtocol):
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
         if data:
-            self.protocol.receive(data)
+            if not self.protocol.receive(data):
+                return
             if len(data) > SLICE_BYTES:
                 self._pause(True)
         self.wake()

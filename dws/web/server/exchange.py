@@ -7,7 +7,7 @@ complete.
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import lru_cache
 from typing import Final, Protocol, Self
 from urllib.parse import unquote
@@ -42,6 +42,9 @@ CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _ANY_ORIGIN_LINE: Final = b"\r\naccess-control-allow-origin: *\r\n"
 #: The size of one read for a handler that waits for a body, unless it asks for another.
 BODY_READ_BYTES: Final = 256 * KIB
+
+#: Takes bytes in a protocol's callback. It returns False if its side is full, and must first drain.
+PassOn = Callable[[bytes], bool]
 
 
 class RequestLog(Protocol):
@@ -87,6 +90,9 @@ class Channel(Protocol):
     def switch(self, exchange: "Exchange") -> bool: ...
     def wake(self) -> None: ...
     def abort(self) -> None: ...
+
+    def write_now(self, data: bytes) -> bool:
+        """Send bytes without the scheduler if possible. Return False if any of them have to wait."""
 
     def start_response(
         self, exchange: "Exchange", lines: bytes, size_bytes: int | None, body: bytes | memoryview
@@ -152,6 +158,7 @@ class Exchange(Struct, eq=False):
     _headers: HeaderFields | None = None
     _is_broken: bool = False
     _arrived: asyncio.Event | None = None
+    _pass_on: PassOn | None = None
     has_empty_query: bool = False
     is_forwarded: bool = False
     bucket: str = ""
@@ -178,6 +185,20 @@ class Exchange(Struct, eq=False):
     def spelling(self) -> Spelling:
         """How the client wrote the names of its headers. HTTP/2 gives it no choice."""
         return spelling_of(b"" if self.http_version == "2.0" else b"\n".join(self._raw_fields[::2]))
+
+    @property
+    def head_key(self) -> Hashable:
+        """A value that is equal for requests with the same client, version of HTTP and headers."""
+        connection = self.connection
+        is_plain = connection.tls is None
+        return (
+            connection.host,
+            connection.port,
+            is_plain,
+            self.http_version,
+            self.known.host,
+            *self._raw_fields,
+        )
 
     @property
     def may_switch(self) -> bool:
@@ -235,21 +256,28 @@ class Exchange(Struct, eq=False):
         """True if reading the body would not wait."""
         return bool(self.unread) or self.is_received or self._is_broken
 
-    async def wait_for_body(self, max_bytes: int) -> None:
-        """Let the connection read about `max_bytes` at once, and wait for any of them or `wake_reader`."""
-        self.wanted_bytes, self._arrived = max_bytes, asyncio.Event()
+    async def wait_for_body(self, max_bytes: int, pass_on: PassOn | None = None) -> None:
+        """Let the connection read about `max_bytes` at once, and wait for any of them or `wake_reader`.
+
+        With `pass_on`, the bytes go there instead, and the wait lasts until it returns False.
+        """
+        self.wanted_bytes, self._arrived, self._pass_on = max_bytes, asyncio.Event(), pass_on
         try:
             await self._arrived.wait()
         finally:
-            self.wanted_bytes = 0
+            self.wanted_bytes, self._pass_on = 0, None
 
     def wake_reader(self) -> None:
         if self._arrived is not None:
+            self._pass_on = None
             self._arrived.set()
 
     def add_body(self, part: bytes) -> None:
         self.received_bytes += len(part)
-        if not self.unread:
+        if self._pass_on is not None:
+            if self._pass_on(part):
+                return
+        elif not self.unread:
             # A reader that keeps up gets each part without a copy.
             self.unread = part
         else:
@@ -392,16 +420,24 @@ class Stream:
 
     async def send_bytes(self, part: bytes | memoryview) -> None:
         """Send a part of the body, dropping any bytes beyond the declared length. Raises ClientGone."""
-        connection = self._connection
-        await connection.writer.wait_writable()
+        await self._connection.writer.wait_writable()
         if self._exchange.is_answered:
             raise ClientGone
+        if part := self._framed(part):
+            self._connection.write(part)
+
+    def send_now(self, part: bytes) -> bool:
+        """Send a part without waiting, as a `PassOn`. After False, `send_bytes` reports any failure."""
+        if self._exchange.is_answered:
+            return False
+        return not (framed := bytes(self._framed(part))) or self._connection.write_now(framed)
+
+    def _framed(self, part: bytes | memoryview) -> bytes | memoryview:
         if self._left_bytes is not None:
             part = part[: self._left_bytes]
             self._left_bytes -= len(part)
-        if part:
-            self._exchange.sent_bytes += len(part)
-            connection.write(b"%x\r\n%b\r\n" % (len(part), bytes(part)) if self._is_chunked else part)
+        self._exchange.sent_bytes += len(part)
+        return b"%x\r\n%b\r\n" % (len(part), bytes(part)) if self._is_chunked and part else part
 
     async def send_range(self, part: ContentRange) -> None:
         """Send a part of a body of declared length, and wait until it is sent. Raises ClientGone."""

@@ -78,9 +78,14 @@ def is_header(name: str, value: str) -> bool:
     return bool(TOKEN.fullmatch(name) and _VALUE.fullmatch(value))
 
 
+@lru_cache(64)
+def status_line(status: int) -> bytes:
+    return f"HTTP/1.1 {status} {_PHRASES.get(status, '')}\r\n".encode()
+
+
 def response_head(status: int, headers: Sequence[tuple[str, str]], length: int | None) -> ResponseHead:
     """Serialize a response head. `length` overrides Content-Length. Raises ValueError for a bad header."""
-    lines = [f"HTTP/1.1 {status} {_PHRASES.get(status, '')}\r\n"]
+    lines = []
     length_name = "content-length"
     for name, value in headers:
         if name not in _USUAL_NAMES:
@@ -95,4 +100,4 @@ def response_head(status: int, headers: Sequence[tuple[str, str]], length: int |
         lines.append(f"{name}: {value}\r\n")
     if length is not None and status != 204:
         lines.append(f"{length_name}: {length}\r\n")
-    return ResponseHead("".join(lines).encode("latin-1"), length)
+    return ResponseHead(status_line(status) + "".join(lines).encode("latin-1"), length)

@@ -61,6 +61,14 @@ class Http1:
         self.writer.add(data)
         self._connection.wake()
 
+    def write_now(self, data: bytes) -> bool:
+        if self.writer.waiting_bytes or self.writer.is_blocked:
+            self.write(data)
+            return False
+        self._connection.active_at = self.service.now
+        self.writer.send(data)
+        return not self.writer.is_blocked
+
     def uploaded_bytes(self, exchange: Exchange) -> int:
         return exchange.received_bytes
 
@@ -91,14 +99,19 @@ class Http1:
             return READ_BYTES
         return 0 if _is_full(current) else max(READ_BYTES, current.wanted_bytes)
 
-    def receive(self, data: bytes | memoryview) -> None:
+    def receive(self, data: bytes | memoryview) -> bool:
+        if self.parser.is_switched and not self.unparsed:
+            # The bytes need no parsing, and the scheduler has to act only if they stay in the exchange.
+            self.parser.feed_body(data)
+            return (current := self._current) is None or bool(current.unread)
         if len(data) <= SLICE_BYTES:
             self.unparsed.append(bytes(data))
-            return
+            return True
         # Bytes that are known to belong to a body contain no requests, so they need no slicing.
         body_bytes = 0 if self.unparsed else self.parser.feed_body(data)
         starts = range(body_bytes, len(data), SLICE_BYTES)
         self.unparsed.extend(bytes(data[start : start + SLICE_BYTES]) for start in starts)
+        return True
 
     def parse(self) -> None:
         """Parse the first slice of input if the connection is between requests. `advance` does the rest."""

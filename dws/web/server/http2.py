@@ -126,9 +126,10 @@ class Http2:
             return 0
         return BODY_READ_BYTES if self._upload_windows else READ_BYTES
 
-    def receive(self, data: bytes | memoryview) -> None:
+    def receive(self, data: bytes | memoryview) -> bool:
         data = bytes(data)
         self.unparsed.extend(data[start : start + SLICE_BYTES] for start in range(0, len(data), SLICE_BYTES))
+        return True
 
     def parse(self) -> None:
         session = self._session

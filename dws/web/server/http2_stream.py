@@ -87,6 +87,10 @@ class Http2Stream:
 
     write = add
 
+    def write_now(self, data: bytes) -> bool:
+        self.add(data)
+        return False
+
     def switch(self, exchange: Exchange) -> bool:
         return False
 

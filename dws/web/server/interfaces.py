@@ -56,8 +56,8 @@ class HttpProtocol(Protocol):
     def room_bytes(self) -> int:
         """Return how much input to read next. The connection pauses reading while this is 0."""
 
-    def receive(self, data: bytes | memoryview) -> None:
-        """Buffer decrypted input. A view is valid only during the call."""
+    def receive(self, data: bytes | memoryview) -> bool:
+        """Take decrypted input, and return True if any is left to process. A view is valid only now."""
 
     def parse(self) -> None:
         """Parse some of the buffered input."""

@@ -121,6 +121,7 @@ class Upstream:
 
 class Visitor:
     part_bytes = 16 * KIB
+    pass_on = None
 
     def __init__(self, relay, method="GET", **fields):
         self.status, self.headers, self.body, self.has_left = 0, [], b"", False
@@ -137,12 +138,12 @@ class Visitor:
             raise part
         return part
 
-    async def respond(self, status, headers, names, part, more):
-        self.status, self.headers = status, [(names[name], value) for name, value in headers]
+    async def respond(self, status, fields, part, more):
+        self.status, self.headers = status, [(fields.spelling[name], it) for name, it in fields.headers()]
         await self.write(part, more)
 
-    def switch(self, protocol, headers, names):
-        self.status, self.headers = 101, [("upgrade", protocol), *headers]
+    def switch(self, fields, upstream):
+        self.status, self.headers = 101, [("upgrade", fields.get("upgrade").decode()), *fields.headers()]
 
     async def write(self, part, more):
         self.body += part

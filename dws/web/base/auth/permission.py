@@ -63,7 +63,7 @@ class Permission:
 
     def has_token(self, request: Exchange) -> bool:
         """Return True if the request has an access key or a token of this cluster, even an invalid one."""
-        if not (fields := authorization(request)):
+        if request.known.authorization is None:
             return False
         if has_access_key(request):
             return True
@@ -71,6 +71,7 @@ class Permission:
             return False
         import dws.auth.tokens  # loaded on first use, as in `verify`
 
+        fields = authorization(request)
         return any(dws.auth.tokens.is_of_cluster(access.extract_token(it), self._secrets()) for it in fields)
 
     def check_read(self, request: Exchange, names: Sequence[str], host: str = "", listed: str = "") -> None:

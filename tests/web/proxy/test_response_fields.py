@@ -1,0 +1,27 @@
+"""What is forwarded of a response's header fields, with and without decoding them."""
+
+import pytest
+
+from dws.web.proxy.response_fields import ResponseFields
+from dws.web.server.headers import response_head
+
+
+@pytest.mark.parametrize(
+    ("received", "forwarded"),
+    [
+        ("", ""),
+        ("A: 1|Connection: close|A: %s|X%b: \xe9|e: ", "A: 1|A: %s|X%b: \xe9|e: |"),
+        ("Date: today|Keep-Alive: 5|Transfer-Encoding: chunked|ETAG: 1", "ETAG: 1|"),
+        ("Connection: keep-alive|X-Hop: 1", "X-Hop: 1|"),
+        ("Connection: X-Hop|X-Hop: 1", ""),
+        ("Connection: close|X-Hop: 1|connection: x-hop|Content-Length: 7", ""),
+    ],
+)  # fmt: skip
+def test_serialized_head_equals_that_of_the_decoded_headers(received, forwarded):
+    fields = ResponseFields(
+        [it.encode("latin-1") for line in received.split("|") if line for it in line.split(": ")]
+    )
+    expected = f"HTTP/1.1 200 OK|{forwarded}Content-Length: 7|".replace("|", "\r\n").encode("latin-1")
+    assert fields.head(200, 7).lines == expected
+    spelled = [(fields.spelling[name], value) for name, value in fields.headers()]
+    assert response_head(200, spelled, 7).lines.lower() == expected.lower()
