@@ -1448,7 +1448,6 @@ class Fetch(_Message, tag="fetch"):
 
     pages: Annotated[list[tuple[Name, Version]], Meta(max_length=FETCH_MAX_PAGES)]
     for_copy: bool = False  # sent by another web server or by a periodic check, so it is not a visit
-    wants_extents: bool = False
 
 
 class Fetched(_Message, tag="fetched"):
@@ -1456,8 +1455,6 @@ class Fetched(_Message, tag="fetched"):
     order. -1 (NOT_HELD) marks a page that the server lacks, and -2 (NO_ROOM) one that did not fit."""
 
     sizes: list[int]
-    # If requested, where each page is in the server's segment files. Empty for a page that is not in one.
-    extents: list[bytes] = []
 
 
 NOT_HELD: Final = -1
