@@ -6,6 +6,7 @@ exception for an invalid port.
 """
 
 import re
+from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final
 from urllib.parse import quote, urlsplit
@@ -108,6 +109,8 @@ def is_wildcard(host: str) -> bool:
     return plain_host(host) in ("0.0.0.0", "*", "::")
 
 
+# A request needs its host name several times, and most requests have the same few.
+@lru_cache(16)
 def host_name(netloc: str) -> str:
     """Return the host of HOST:PORT normalized for comparison: in lower case and without the port."""
     name = netloc.strip().lower()

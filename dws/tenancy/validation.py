@@ -5,6 +5,7 @@ Every function raises BadName or BadRequest with the reason.
 
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, urlsplit
 
@@ -36,6 +37,7 @@ _ORIGIN: Final = r"([!-.0-~]*://)?[!-.0-~]+"
 _HEADER_NAME: Final = r"[\w!#$%&'*+.^`|~-]+"
 
 
+@lru_cache(16)
 def is_bucket(name: str) -> bool:
     """Return True if dws accepts this bucket name: any top-level folder name, even if AWS would reject it."""
     is_folder = "/" not in name and not setting_error(f"/{name}")

@@ -83,7 +83,7 @@ class S3Request:
 def _effective_headers(fields: HeaderFields, query: dict[str, str]) -> HeaderFields:
     """Return the request headers, plus those in a presigned URL's query, minus the `aws-chunked` encoding."""
     fields = joined(fields)
-    for name, value in headers_in(query).items():
+    for name, value in headers_in(query).items() if query else ():
         fields.setdefault(name, value)
     if "aws-chunked" in fields.get("content-encoding", ""):
         codings = map(str.strip, fields.pop("content-encoding").split(","))
