@@ -94,10 +94,11 @@ class ClientLink:
     def __init__(
         self, client: Client, site: str, known: Mapping[bytes, bytes] | None = None,
         is_wanted: IsWanted = None, key_name: str | None = None,
+        check_base: Callable[[SiteState], None] | None = None,
     ) -> None:  # fmt: skip
         self.timeout_s = client.timeout_s
         self.outage_s = 0.0  # The client has already retried a request that fails.
-        self._store = ReleaseStore(calls_of(client), site, known, is_wanted, key_name)
+        self._store = ReleaseStore(calls_of(client), site, known, is_wanted, key_name, check_base)
 
     def take(self, step: Step) -> StepResult:
         return complete(self._store.take(step))

@@ -324,13 +324,16 @@ class ReleaseStore:
     """Runs the deploy requests for one site. `is_wanted` is called before a change to the site's list of
     releases commits. It returns False to abort the change, for example if the HTTP client has disconnected.
     `key_name` is None unless the requests arrive over HTTP. It then names their access key, or is empty.
+    `check_base` gets the releases that a change would replace, and may raise to refuse it.
     """
 
     def __init__(
         self, client: AllCalls, site: str, known: Mapping[bytes, bytes] | None = None,
         is_wanted: IsWanted = None, key_name: str | None = None,
+        check_base: Callable[[SiteState], None] | None = None,
     ) -> None:  # fmt: skip
         self._key_name = key_name
+        self._check_base = check_base
         self._is_wanted = is_wanted
         self._client = client
         self._site = site
@@ -719,6 +722,8 @@ class ReleaseStore:
         """
         before, version = await self._state()
         state, name, fence = change(before), state_name(self._site), fence or {}
+        if self._check_base and state != before:  # A repeated step finds its own result.
+            self._check_base(before)
         if state.hides_pages and not before.hides_pages and not all(it.manifest for it in state.releases):
             newest = (fence or await self._new_fence())[self._fence]
             public = await self._pages.public_prefixes()

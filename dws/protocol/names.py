@@ -37,6 +37,8 @@ MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
 #: The app prefixes that removed buckets had, and the unfinished bulk changes.
 FORMER_APPS: Final = f"{HIDDEN_PREFIX}former-apps/"
 BULK_CHANGES: Final = f"{HIDDEN_PREFIX}bulk-changes/"
+#: The console's share links that have neither expired nor been withdrawn.
+SHARE_LINKS: Final = f"{HIDDEN_PREFIX}share-links/"
 #: Has a folder for each imported bucket.
 IMPORT_LEDGERS: Final = f"{HIDDEN_PREFIX}imports/"
 #: For each bucket, a recent upload whose ACL asked for more readers than the object has.

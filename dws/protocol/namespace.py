@@ -33,6 +33,7 @@ class Kind(Enum):
     MARKER =  ("the marker of an S3 bucket or an app",   False, False,  False,  True,     False)
     RETIRED = ("an app prefix of a removed bucket",      False, False,  False,  False,    False)
     BULK =    ("the record of an unfinished change",     False, False,  False,  False,    False)
+    LINK =    ("the record of a share link",             False, False,  False,  False,    False)
     CONFIG =  ("a bucket, key, domain or certificate",   False, False,  False,  True,     False)
     LOG =     ("an audit, key use or certificate log",   False, False,  False,  True,     False)
     # fmt: on
@@ -50,9 +51,9 @@ FILES: Final = frozenset(kind for kind in Kind if kind.is_listed)
 #: What S3 clients see, and what the removal of a folder takes with it.
 OBJECTS: Final = FILES | {Kind.FOLDER}
 RELEASES: Final = frozenset({Kind.RELEASE, Kind.LOCK})
-#: What only nodes and admins may change. DATA is the rest, but for the records of bulk changes.
+#: What only nodes and admins may change. DATA is the rest, but for bulk changes and share links.
 SYSTEM: Final = frozenset({Kind.CONFIG, Kind.LOG})
-DATA: Final = ALL_KINDS - SYSTEM - {Kind.BULK}
+DATA: Final = ALL_KINDS - SYSTEM - {Kind.BULK, Kind.LINK}
 
 #: The folders below /_dws/ and their kinds. Any other page there is a marker.
 _RESERVED_FOLDERS: Final = {
@@ -61,6 +62,7 @@ _RESERVED_FOLDERS: Final = {
     names.FORMER_APPS: Kind.RETIRED,
     names.MULTIPART_PARTS: Kind.UPLOAD,
     names.MULTIPART_UPLOADS: Kind.UPLOAD,
+    names.SHARE_LINKS: Kind.LINK,
     **dict.fromkeys(names.UNLISTED_PREFIXES, Kind.LOG),
 }
 _RESERVED_KINDS: Final = frozenset({Kind.MARKER, *_RESERVED_FOLDERS.values()})

@@ -10,7 +10,14 @@ from typing import Final
 
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record
-from dws.protocol.names import AUDIT_PREFIX, BULK_CHANGES, LOCKS, MULTIPART_PARTS, MULTIPART_UPLOADS
+from dws.protocol.names import (
+    AUDIT_PREFIX,
+    BULK_CHANGES,
+    LOCKS,
+    MULTIPART_PARTS,
+    MULTIPART_UPLOADS,
+    SHARE_LINKS,
+)
 
 MULTIPART_KEEP_S: Final = 7 * 86_400
 IGNORED_ACL_KEEP_S: Final = 86_400
@@ -22,11 +29,13 @@ UPLOAD_ID: Final = "upload"
 
 #: An expiry in the past. Zero would mean "never".
 EXPIRED: Final = 1
+#: A bulk change may have been finished, and a share link may have been withdrawn.
+_ENDED_BY_REBUILD: Final = (BULK_CHANGES, SHARE_LINKS)
 
 
 def is_temporary(name: str) -> bool:
-    """Return True for a deploy lock, a bulk change's record, a multipart upload or one of its parts."""
-    return name.endswith(LOCKS) or name.startswith((BULK_CHANGES, MULTIPART_UPLOADS, MULTIPART_PARTS))
+    """Return True for a deploy lock, a bulk change, a share link, a multipart upload or one of its parts."""
+    return name.endswith(LOCKS) or name.startswith((*_ENDED_BY_REBUILD, MULTIPART_UPLOADS, MULTIPART_PARTS))
 
 
 def upload_of(name: str) -> str:
@@ -41,12 +50,12 @@ def expiry_after_rebuild(record: Record) -> int:
 
     Ordinary pages get 0 (never): the web server's value may be outdated, and could delete a page too early.
     Audit entries and S3 multipart uploads get their fixed lifetime. Deploy locks expire at once; a running
-    deploy locks again. So do the records of bulk changes, which may have been finished.
+    deploy locks again. So do the records of bulk changes and share links.
     """
     is_audit_entry = record.name.startswith(AUDIT_PREFIX)
     if not (is_audit_entry or is_temporary(record.name)):
         return 0
-    if record.name.endswith(LOCKS) or record.name.startswith(BULK_CHANGES):
+    if record.name.endswith(LOCKS) or record.name.startswith(_ENDED_BY_REBUILD):
         return EXPIRED
     keep_s = AUDIT_KEEP_S if is_audit_entry else MULTIPART_KEEP_S
     return min(max(ceil(record.modified) + keep_s, EXPIRED), TIME_MAX)

@@ -122,6 +122,8 @@ REQUESTS = {
     "console GET /api/bucket-removal?name=BUCKET": "",
     "console DELETE /api/buckets?name=BUCKET&plan=old": "",
     "console GET /api/keys": "",
+    "console GET /api/links?path=/BUCKET/": "",
+    f"console DELETE /api/links?id={40 * '0'}": "",
     "console GET /api/key-changes?name=none": "",
     "console GET /api/backup": "",
     "console GET /api/contents": "",

@@ -40,7 +40,7 @@ from tests.pairs.readers import (
     s3_client,
     visit,
 )
-from tests.web.console.api_client import fetch
+from tests.web.console.api_client import Api, fetch
 
 #: The routes that accept a credential.
 SIGNED_ROUTES = (Route.HTTP, Route.S3, Route.CONSOLE)
@@ -91,6 +91,24 @@ def nothing_is_lost(cluster: FaultyCluster, model: Model) -> None:
         if cluster.has_proxy(bucket.name) and not bucket.is_removed:
             reply = answer_to(partial(visit, cluster, bucket, PROXY))
             assert reply.body.removesuffix(b"+password") == BACKEND, f"the proxy answers {reply.body}"
+
+
+def link_gives_only_what_was_shared(cluster: FaultyCluster, model: Model) -> None:
+    """A share link never gives later content, and a withdrawn one gives nothing, even after a recovery."""
+    for path, content in list(model.shared.items())[-2 * SAMPLE_SIZE :]:
+        reply = answer_to(partial(fetch, cluster.console + path))
+        if reply.status == HTTPStatus.OK:
+            assert content and reply.body == content.body, f"a link to {content} gives {reply.body}"
+    for bucket in model.buckets.values():
+        new = [
+            it for it in PLAIN_FILES if it in bucket.files and bucket.files[it] not in model.shared.values()
+        ]
+        if new and cluster.accepts_uploads and not bucket.is_removed:
+            api, name = Api(cluster.console, bucket.key.token), bucket.folder + new[0]
+            share = partial(api.send, "POST", "links", name=name, valid_s=3600)
+            kept, withdrawn = answer_to(share).json, answer_to(share).json
+            answer_to(partial(api.send, "DELETE", "links", id=withdrawn["id"]))
+            model.shared |= {kept["url"]: bucket.files[new[0]], withdrawn["url"]: None}
 
 
 def metadata_stays_with_content(cluster: FaultyCluster, model: Model) -> None:
@@ -185,6 +203,7 @@ INVARIANTS = (
     metadata_stays_with_content,
     version_id_names_one_content,
     nothing_is_exposed,
+    link_gives_only_what_was_shared,
     log_shows_customers_only_their_own,
     quota_matches_storage,
     no_change_is_unfinished,

@@ -239,6 +239,7 @@ class Model:
         saved_ids: In `backup`, the names and S3 version ids that a recovery must bring back, in order.
         stolen_key: A key from before the current step, which is revoked after the step.
         receivers: The id of the receiver of alerts, by cluster id.
+        shared: The path of each share link so far, and its content. That is None once it was withdrawn.
     """
 
     buckets: dict[str, Bucket] = field(default_factory=dict)
@@ -251,4 +252,5 @@ class Model:
     saved_ids: list[tuple[str, str]] = field(default_factory=list)
     stolen_key: Credential | None = None
     receivers: dict[bytes, str] = field(default_factory=dict)
+    shared: dict[str, Content | None] = field(default_factory=dict)
     protections: Iterator[tuple[str, Way]] | None = None

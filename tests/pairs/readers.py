@@ -112,5 +112,5 @@ def read(
         case Route.CONSOLE:
             api = Api(cluster.console, reader.token if reader else "")
             selection = {"version": dws.format_version(version)} if version else {}
-            link = api.send("POST", "links", name=name, valid_s=3600, **selection)
+            link = api.send("POST", "links", name=name, valid_s=3600, listed=False, **selection)
             return fetch(api.url + link.json["url"]) if link.status == HTTPStatus.OK else link

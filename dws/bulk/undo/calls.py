@@ -96,12 +96,11 @@ async def _require_harmless(
 
 
 async def run_restore(
-    client: ClientCalls, name: str, version: int, consent: Consent, *, dry_run: bool = False
+    client: VersionCalls, name: str, version: int, consent: Consent, *, dry_run: bool = False
 ) -> None:
     """Restore a version like `UndoCalls.restore_version`."""
     check_version(version)
-    versions = client.internal.sibling(VersionCalls)
-    found = await versions.find_version(name, version) if version else None
+    found = await client.find_version(name, version) if version else None
     if found is not None and not found.revision.is_current:
         await check_version_restore(client, found, allow_public=ALLOW_PUBLIC in consent.options)
         await _require_harmless(client, name, [change_for(found)], consent)
@@ -110,7 +109,7 @@ async def run_restore(
     if not dry_run:
         guards = NewGuards({name: version} if can_protect(name) else {})
         protects = guards.versions and await (await Review.start(client, guards, Reach.PUBLIC)).protects()
-        await versions.revise([Step(Action.RESTORE, name, version)])
+        await client.revise([Step(Action.RESTORE, name, version)])
         if protects:
             await require_in_force(client.internal.runner)
 
@@ -163,7 +162,7 @@ async def run_undo(
     return replace(result, started_at=earlier.started_at) if earlier and is_resumed else result
 
 
-class UndoCalls(HistoryCalls):
+class UndoCalls(HistoryCalls, VersionCalls):
     async def undo(
         self, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
         on_progress: OnProgress = None, expected: Sequence[UndoChange] | None = None,

@@ -24,6 +24,7 @@ from dws.web.console.api.routes import handler_for, operation_name
 from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.caller import owner_of
 from dws.web.console.requests.responses import INERT, ISOLATED, send_error, send_json
+from dws.web.console.requests.seen import Seen
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
 from dws.web.console.services.links import LINKS, Links
@@ -108,7 +109,7 @@ class Console:
             client=client,
             watch=watch,
             authenticator=Authenticator(permission, watch),
-            uploads=UploadHandler(link.write_client, settings.name, link.transfers, permission, send_error),
+            uploads=lambda it: UploadHandler(it, settings.name, link.transfers, permission, send_error),
             links=links,
             sources=sources,
             downloads=Downloads(link, links, sources),
@@ -192,7 +193,8 @@ class Console:
                 caller = await services.authenticator.caller_of(request)
             with self._transfers.admit(request, owner_of(caller.principal)):
                 handler = handler_for(request.method, path)
-                if (document := await handler(Call(request, reader, caller, services))) is not None:
+                call = Call(request, reader, caller, services, Seen(request))
+                if (document := await handler(call)) is not None:
                     send_json(request, document)
         elif request.method not in READS:
             raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))

@@ -155,7 +155,7 @@ def test_every_kind_that_is_backed_up_is_restored(
     internal = ["/blog/empty/ ", blob_name("/blog", b"1"), f"/blog{LOCKS[0]}", f"{S3_BUCKETS}blog"]
     client.put(dict.fromkeys([*internal, f"{MULTIPART_PARTS}blog/1/1", f"{FORMER_APPS}shop/api"], b""))
     before = everything(client).keys()
-    assert set(map(kind_of, before)) == set(Kind) - {Kind.BULK}
+    assert set(map(kind_of, before)) == set(Kind) - {Kind.BULK, Kind.LINK}
     back_up(running, tmp_path)
     wipe(client)
     assert not everything(client)

@@ -42,6 +42,7 @@ def cluster(request, tmp_path_factory):
         leave_record(client, CHANGE)
         client.add_domain("ooo.test", to="/ooo/site")
         running.admin_api = Api(running.console, client.create_access_key("boss", admin=True).token)
+        running.admin_api.ok("POST", "links", name="/ooo/secret.txt", valid_s=3600)
         running.admin_api.ok("POST", "deploys", deploy_body({"/index.html": SECRET}), site="/ooo/site")
         yield running
 
@@ -66,6 +67,7 @@ FOLDER, FILE, SITE = {"path": "/ooo/"}, {"name": "/ooo/secret.txt"}, {"site": "/
 #: For each route, a valid request that concerns customer B. None marks a route that lists the caller's own.
 FOR_CUSTOMER_B = {
     "GET session": None, "GET hosts-behind": None, "GET buckets": None, "GET sites": None,
+    "GET links": None, "DELETE links": {"id": 40 * "0"},
     "GET logs": None, "GET bulk-changes": None, "DELETE bulk-changes": {"id": CHANGE.id},
     "POST buckets": {"name": "new"}, "PATCH buckets": {"name": "ooo", "public": True},
     "GET folder": FOLDER, "DELETE folder": FOLDER, "GET folder-size": FOLDER, "GET deleted": FOLDER,
@@ -97,7 +99,7 @@ ALL_ROUTES = [f"{method} {path[len('/api/') :]}" for path, handlers in ROUTES.it
 
 def refusal_of(route):
     # The id of a change can be guessed, so a 403 would reveal that the change exists.
-    return 404 if route == "DELETE bulk-changes" else 403
+    return 404 if route in ("DELETE bulk-changes", "DELETE links") else 403
 
 
 def send_for_customer_b(api, route):

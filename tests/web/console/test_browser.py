@@ -252,8 +252,6 @@ def test_user_can_download_share_and_delete_files(signed_in, client, bucket, tmp
     console.sees_admin_command(["dws", "get", bucket + NASTY])
     console.click(f"Share {NASTY}")
     console.choose("valid", "1 hour")
-    presign = ["aws", "s3", "presign", f"s3:/{bucket}{NASTY}", "--expires-in", "3600"]
-    console.sees_admin_command(presign, "dialog")
     console.click("Create link")
     assert fetch(console.copyable("link")).body == content
     console.click("Close")

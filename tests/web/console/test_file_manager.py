@@ -201,7 +201,7 @@ def test_only_files_that_visitors_get_have_a_public_url(api, cluster, client, bu
     assert visit(cluster, url_of("www/a", site=f"{bucket}www/", release=deployed["release"])) == b"deployed"
 
 
-def test_curl_resumes_a_download_and_a_replaced_file_starts_again(api, client, bucket, tmp_path):
+def test_curl_resumes_a_download_until_the_file_is_replaced(api, client, bucket, tmp_path):
     content, saved = os.urandom(3 * MIB), tmp_path / "saved"
     put(client, bucket, {"a": content})
     url = link(api, f"{bucket}a")
@@ -214,6 +214,8 @@ def test_curl_resumes_a_download_and_a_replaced_file_starts_again(api, client, b
     assert reply.headers["cache-control"] == "no-store" and "access-control" not in str(reply.headers)
     assert fetch(url, headers={"If-None-Match": resuming["If-Range"]}).status == 304
     put(client, bucket, {"a": b"replaced"})
+    assert fetch(url, headers=resuming).status == 404
+    url = link(api, f"{bucket}a")
     assert fetch(url, headers=resuming).body == b"replaced"
     assert fetch(url, headers={"Range": "bytes=99-"}).status == 416
 
@@ -248,7 +250,7 @@ def test_release_is_listed_and_zipped_only_within_its_site(api, bucket):
 def test_file_that_is_replaced_during_a_zip_download_gets_its_own_time(api, client, bucket):
     put(client, bucket, {"a": bytes(24 * MIB), "b": b"old"})
     with closing(connect(api.url)) as connection:
-        connection.request("GET", link(api, bucket).removeprefix(api.url))
+        connection.request("GET", link(api, bucket, listed=False).removeprefix(api.url))
         with connection.getresponse() as response:
             client.put({f"{bucket}b": b"new"}, modified={f"{bucket}b": 1e9})
             archive = zipfile.ZipFile(io.BytesIO(response.read()))
@@ -256,7 +258,7 @@ def test_file_that_is_replaced_during_a_zip_download_gets_its_own_time(api, clie
     assert (archive.read(last), last.date_time[0]) == (b"new", 2001)
 
 
-@pytest.mark.parametrize("event", ["a file is deleted", "the key is revoked"])
+@pytest.mark.parametrize("event", ["a file is deleted", "a file is replaced", "the key is revoked"])
 def test_zip_that_fails_midway_is_a_failed_download(api, client, customer, bucket, event):
     put(client, bucket, {"a": bytes(24 * MIB), "b": b"b"})
     with closing(connect(api.url)) as connection:
@@ -264,6 +266,8 @@ def test_zip_that_fails_midway_is_a_failed_download(api, client, customer, bucke
         with connection.getresponse() as response:
             if event == "a file is deleted":
                 client.remove([f"{bucket}b"])
+            elif event == "a file is replaced":
+                put(client, bucket, {"b": b"later"})
             else:
                 client.revoke_access_key(customer.key.name)
             with pytest.raises(http.client.IncompleteRead) as failure:

@@ -17,8 +17,10 @@ from dws.sdk.paging import pages_of
 from dws.sdk.revocation import changes_by_key, revoke_descendants
 from dws.tenancy import audit
 from dws.tenancy.records import ROOT, view_of
+from dws.tenancy.validation import checked_key_name
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.seen import key_fact, shown
 
 _AUDIT_ENTRIES: Final = 200
 
@@ -70,7 +72,13 @@ async def list_keys(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     call.query(Parameters)
     infos = await call.client.access_keys()
-    return {"keys": [it.document | call.caller.declaration(it.key) for it in infos]}
+    return {
+        "keys": [it.document | call.caller.declaration(it.key) | _seen(call, it.key.name) for it in infos]
+    }
+
+
+def _seen(call: Call, name: str) -> Document:
+    return shown(key_fact(call.caller.config, name))
 
 
 async def create_key(call: Call) -> Document:
@@ -83,21 +91,23 @@ async def create_key(call: Call) -> Document:
 async def revoke_key(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     query, own, by = call.query(_Revocation), call.caller.principal.key, call.caller.author
+    client = call.guarding(key_fact(call.caller.config, checked_key_name(query.name)))
     if not query.descendants:
         if query.since is not None:
             raise BadRequest("the parameter `since` applies only with `descendants`")
-        return view_of(await call.client.revoke_access_key(query.name, by=by))
+        return view_of(await client.revoke_access_key(query.name, by=by))
     revoked: list[str] = []
     left = await revoke_descendants(
-        call.client, query.name, query.since, keep=own.name if own else "", on_revoked=revoked.append, by=by
+        client, query.name, query.since, keep=own.name if own else "", on_revoked=revoked.append, by=by
     )
-    key = await call.client.revoke_access_key(query.name, by=by)
+    key = await client.revoke_access_key(query.name, by=by)
     return view_of(key) | {"descendants": revoked, "changes": left}
 
 
 async def key_changes(call: Call) -> KeyChanges:
     call.caller.check(Action.ADMINISTER)
     query = call.query(_KeyQuery)
+    call.seen.check(key_fact(call.caller.config, query.name))
     return await changes_by_key(call.client, query.name, query.since)
 
 

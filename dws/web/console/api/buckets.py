@@ -14,12 +14,14 @@ from dws.sdk.config_calls import BucketInfo, bucket_infos_in
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import HistoryPolicy, folder_of, history_of
 from dws.tenancy.passwords import is_folder_prefix
-from dws.tenancy.records import ENABLED, ROOT
+from dws.tenancy.records import ENABLED, ROOT, bucket_page
 from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_by_folder, redirects_of
+from dws.tenancy.validation import checked_bucket
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.seen import Fact, history_fact, settings_fact, shown
 
 
 class _Settings(Parameters):
@@ -61,15 +63,21 @@ async def create_bucket(call: Call) -> Document:
 async def set_bucket(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     new = await call.body(_Settings)
-    bucket = await call.client.set_bucket(
+    name = checked_bucket(new.name)
+    client = call.guarding(history_fact(call.caller.config, f"/{name}/"), _bucket_fact(call, name))
+    bucket = await client.set_bucket(
         new.name, public=new.public, quota_bytes=new.quota_bytes, history_s=new.keep_s, by=call.caller.author,
         allow_public=new.allow_public, allow_secret=new.allow_secret,
     )  # fmt: skip
     return {"name": bucket.name}
 
 
-def folder_document(call: Call, folder: str) -> Document:
-    """Describe the settings that apply to the files in a folder, or to one file."""
+def _bucket_fact(call: Call, name: str) -> Fact:
+    return settings_fact(call.caller.config, f"the settings of {name}", [bucket_page(name)])
+
+
+def folder_document(call: Call, folder: str, *facts: Fact) -> Document:
+    """Describe the settings that apply to the files in a folder, or to one file. `facts` join its own."""
     config = call.services.watch.config
     bucket = folder_of(folder)
     policy, settings = history_of(config.buckets, bucket), config.buckets.get(bucket, DEFAULTS)
@@ -91,6 +99,8 @@ def folder_document(call: Call, folder: str) -> Document:
         "has_inner_passwords": folder in _folders_above_passwords(config),
         "history_s": _period(policy),
         "is_versioned": policy.versioning == ENABLED,
+        # Each bucket below the root has a history of its own.
+        **shown(*facts, *([] if folder == ROOT else [history_fact(config, folder)])),
     }
 
 
@@ -118,7 +128,7 @@ async def _granted_document(call: Call, folder: str) -> Document:
 async def _bucket_document(call: Call, info: BucketInfo) -> Document:
     settings = info.settings
     is_in_use = bool(info.pages or not settings or not settings.removed_at)
-    return folder_document(call, f"/{info.name}/") | {
+    return folder_document(call, f"/{info.name}/", _bucket_fact(call, info.name)) | {
         **selected(
             info.document, "name", "size_bytes", "kept_bytes", "quota_bytes", "domains", "redirects", "space"
         ),

@@ -14,6 +14,7 @@ from dws.web.base.log_reading import LogReading
 from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import Parameters, body_of, query_of
+from dws.web.console.requests.seen import Fact, GuardedClient, Seen, file_fact, history_fact
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
 from dws.web.console.services.links import Links
@@ -32,6 +33,7 @@ class Services(Struct, frozen=True, kw_only=True):
 
     Attributes:
         client: A client with a node's rights. A handler must check the caller's rights before it uses this.
+        uploads: Returns a handler that writes with the given client.
         gateway_url: The URL at which visitors reach the HTTP gateway, or "" if it is unknown.
         spool: The directory for the files of deploys, or None for the system's temporary directory.
     """
@@ -39,7 +41,7 @@ class Services(Struct, frozen=True, kw_only=True):
     client: AsyncClient
     watch: ConfigWatch
     authenticator: Authenticator
-    uploads: UploadHandler
+    uploads: Callable[[AsyncClient], UploadHandler]
     links: Links
     sources: FileSources
     downloads: Downloads
@@ -57,6 +59,7 @@ class Call(Struct, frozen=True):
     reader: BodyReader
     caller: Caller
     services: Services
+    seen: Seen
 
     @property
     def client(self) -> AsyncClient:
@@ -70,9 +73,23 @@ class Call(Struct, frozen=True):
         self.query(Parameters)
         return await body_of(self.reader, kind)
 
+    def guarding(self, *facts: Fact) -> GuardedClient:
+        """Return the client for a change that relies on some facts. Raises HttpError if one has changed."""
+        self.seen.check(*facts)
+        return GuardedClient(self.client, (it for it in facts if it.name in self.seen.values))
+
+    async def guarding_file(self, name: str) -> GuardedClient:
+        """Return the client for a change that relies on a file's version, and on its history setting."""
+        record = await self.client.internal.record(name) if self.seen.values else None
+        version = record.version if record else 0
+        return self.guarding(file_fact(name, version), history_fact(self.caller.config, name))
+
     async def on_site(self, prefix: str, work: Callable[[Site], _Result]) -> tuple[_Result, list[str]]:
-        """Run blocking work on a site. Return its result, and any messages for the user."""
-        return await self.services.sites.run(self.request, self.caller, prefix, work)
+        """Run blocking work on a site. Return its result, and any messages for the user.
+
+        The work changes the site only while its releases are as the caller has seen them.
+        """
+        return await self.services.sites.run(self.request, self.caller, self.seen, prefix, work)
 
     async def in_thread(self, work: Callable[[], _Result]) -> _Result:
         """Run blocking work on the files of a deploy."""

@@ -22,11 +22,13 @@ from dws.logs.entries import Entry, RequestEntry
 from dws.logs.filters import query_of
 from dws.logs.query import DEFAULT_LIMIT, LIMIT_MAX, newest
 from dws.logs.reading import LogRequest
+from dws.protocol.names import BULK_CHANGES
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
-from dws.tenancy.records import view_of
+from dws.tenancy.records import KEYS, AccessKey, view_of
 from dws.tenancy.records.views import selected
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.seen import Fact, key_fact, shown
 
 
 async def backup(call: Call) -> Document:
@@ -110,9 +112,13 @@ async def list_log_entries(call: Call) -> Document:
     """Return the newest entries. The reading of the log applies the caller's rights."""
     wanted = call.query(_Filters)
     query = query_of(site=wanted.site, bucket=wanted.bucket, key=wanted.key, has_routine=wanted.all)
+    if isinstance(key := call.caller.config.records.get(KEYS + query.key), AccessKey):
+        # The log has only the names of keys, and the earlier entries belong to a revoked key of that name.
+        query = replace(query, since=key.created_at)
     if wanted.all:
         query = replace(query, limit=LIMIT_MAX)  # The reads of this route are left out below.
     page = await call.services.logs.read(call.caller.principal, LogRequest(query))
+    call.seen.check(key_fact(call.caller.config, query.key))
     entries = (it for it in page.entries if not _is_read_of(call.request.path, it))
     return {
         "entries": newest(entries, DEFAULT_LIMIT)[::-1],
@@ -134,18 +140,27 @@ async def list_bulk_changes(call: Call) -> Document:
     call.query(Parameters)
     # The author and the command can name an operator, a local directory or the place of the backups.
     hidden = {} if call.caller.may(Action.ADMINISTER) else {"by": "", "command": ""}
-    return {"changes": [change_document(it) | hidden for it in await _visible(call)]}
+    return {"changes": [change_document(it) | hidden | shown(_fact(it)) for it in await _visible(call)]}
 
 
 async def abandon_bulk_change(call: Call) -> Document:
     wanted = call.query(_Change).id
+    pages = {it.name: it.version for it in await call.client.internal.records(BULK_CHANGES)}
     if (change := next((it for it in await _visible(call) if it.id == wanted), None)) is None:
         raise NotFound("there is no such unfinished change; it may have finished in the meantime")
     if change.is_running and change.by != call.caller.author:
         # A stolen key must not be able to stop the undo that repairs its damage.
         call.caller.check(Action.ADMINISTER, change.prefixes[0])
-    await call.client.abandon_bulk_change(wanted, by=call.caller.author)
+    client = call.guarding(replace(_fact(change), pages={change.page: pages.get(change.page, 0)}))
+    await client.abandon_bulk_change(wanted, by=call.caller.author)
     return {"id": wanted}
+
+
+def _fact(change: BulkChange) -> Fact:
+    """Return the state of a change. A later change of the same files has the same id."""
+    return Fact(
+        "run", f"{change.started_at} {change.is_running}", "this change was started again, or stopped"
+    )
 
 
 async def _visible(call: Call) -> list[BulkChange]:

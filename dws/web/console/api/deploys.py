@@ -24,8 +24,9 @@ from dws.sdk.inputs.file_scan import PlannedFile
 from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import check_no_inner_site
-from dws.web.console.api.sites import SiteChange, SiteRelease, release_document
+from dws.web.console.api.sites import SiteChange, SiteRelease, live_among, release_document
 from dws.web.console.requests.caller import owner_of
+from dws.web.console.requests.seen import shown
 from dws.web.console.services.spool import (
     DEPLOY_MAX_BYTES,
     SPOOL_OWNER,
@@ -46,7 +47,7 @@ _COMPARED_FILES_MAX: Final = 100_000
 
 async def review(call: Call, prefix: str, selection: Selection) -> Document:
     """Describe what a deploy would take from a site. The caller must be allowed to deploy it."""
-    found, _ = await call.on_site(prefix, lambda site: site.review(selection.plan))
+    (releases, found), _ = await call.on_site(prefix, lambda it: (it.releases(), it.review(selection.plan)))
     try:
         old, incomplete = await _current_paths(call, prefix), found.incomplete
     except (IntegrityError, NotAllowed, NotFound, OverBound, Unavailable) as error:
@@ -60,6 +61,7 @@ async def review(call: Call, prefix: str, selection: Selection) -> Document:
         "hidden": [name.removeprefix(prefix) for name in selection.hidden.names[:_LISTED_PATHS]],
         "replaced_edits": _sample(found.replaced_edits), "needs_consent": found.needs_consent,
         "unblocked": _sample(found.unblocked), "hazards": [it.document() for it in found.hazards],
+        **shown(live_among(prefix, releases)),
     }  # fmt: skip
 
 

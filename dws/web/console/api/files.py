@@ -1,12 +1,8 @@
 """The API for files and folders."""
 
-import time
 from contextlib import aclosing
 from functools import partial
-from math import ceil
-from typing import Annotated, Final
-
-from msgspec import Meta
+from typing import Final
 
 from dws.access.exposure import can_protect
 from dws.access.principal import Action
@@ -15,7 +11,7 @@ from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
 from dws.bulk.removal.pages import FolderRemoval
 from dws.bulk.review import ALLOW_UNSEEN, FileChange
-from dws.errors import BadName, BadRequest, ErrorReason
+from dws.errors import BadName, ErrorReason
 from dws.hazards import Consent, Hazard, Unsafe
 from dws.protocol.error_table import report_of
 from dws.protocol.extras import TAGS
@@ -29,15 +25,14 @@ from dws.web.console.api.buckets import folder_document, password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.deploys import spool
 from dws.web.console.api.serving import active_release, has_releases, is_deployed, public_url, why_unseen
-from dws.web.console.requests.parameters import Parameters, version_in
+from dws.web.console.requests.parameters import Parameters
 from dws.web.console.requests.responses import send_json
+from dws.web.console.requests.seen import contents_fact, file_fact, history_fact, shown
 from dws.web.console.services.file_sources import Entry, ReleaseFiles
 from dws.web.console.services.folder_pages import Order, Search, first_page, sorted_page
-from dws.web.console.services.links import Download, Link, pack_selection
 from dws.web.console.services.spool import receive_files
 
 FILES: Final = "/api/files"
-LINK_MAX_S: Final = 7 * 86_400
 _COUNTED_FILES_MAX: Final = 100_000
 _MOVED_FILES_MAX: Final = 100_000
 
@@ -66,27 +61,19 @@ class FolderChange(Accepting):
     path: str
 
 
-class _Source(Parameters, kw_only=True):
+class Source(Parameters, kw_only=True):
     """The release to read from. Without it, a request is about the stored files."""
 
     site: str = ""
     release: int = 0
 
 
-class _Listing(_Source):
+class _Listing(Source):
     path: str
     search: str = ""
     contains: str = ""
     sort: Order | None = None
     cursor: str = ""
-
-
-class _NewLink(_Source):
-    name: str
-    valid_s: Annotated[int, Meta(ge=1, le=LINK_MAX_S)]
-    version: str = ""
-    only: Annotated[list[str], Meta(min_length=1)] | None = None
-    inline: bool = False
 
 
 async def list_folder(call: Call) -> Document:
@@ -105,13 +92,13 @@ async def list_folder(call: Call) -> Document:
         page = await first_page(entries, search)
     active = await active_release(call.client, path)
     live = active if active and is_deployed(call.caller.config, path, active) else None
-    shown = (source.site, query.release) if isinstance(source, ReleaseFiles) else live
+    listed = (source.site, query.release) if isinstance(source, ReleaseFiles) else live
     folder = folder_document(call, path)
     if query.release:
         folder |= {"may_write": False, "may_delete_files": False}
     return folder | {
         "is_deployed": live is not None,
-        "may_edit": live is not None and live == shown and call.caller.may(Action.DEPLOY, live.site),
+        "may_edit": live is not None and live == listed and call.caller.may(Action.DEPLOY, live.site),
         "deployed_site": active and active.site,
         "deployed_release": active and active.number,
         "has_releases": await has_releases(call.client, path),
@@ -125,12 +112,14 @@ async def folder_size(call: Call) -> Document:
     """Count the files that `remove_folder` would remove, up to a limit."""
     path = call.query(Folder).path
     call.caller.check_folder(path)
-    files, size_bytes, has_more = 0, 0, False
+    files, size_bytes, newest, has_more = 0, 0, 0, False
     async for record in call.client.list(path, kinds=OBJECTS):
         if has_more := files == _COUNTED_FILES_MAX:
             break
-        files, size_bytes = files + 1, size_bytes + record.size
-    return folder_document(call, path) | {"files": files, "size_bytes": size_bytes, "has_more": has_more}
+        files, size_bytes, newest = files + 1, size_bytes + record.size, max(newest, record.version)
+    contents = [] if has_more else [contents_fact(path, files, newest)]
+    sizes = {"files": files, "size_bytes": size_bytes, "has_more": has_more}
+    return folder_document(call, path, *contents) | sizes
 
 
 async def remove_folder(call: Call) -> Document:
@@ -138,15 +127,23 @@ async def remove_folder(call: Call) -> Document:
     path = (query := call.query(FolderChange)).path
     call.caller.check_folder(path, Action.DELETE)
     call.caller.check(Action.LIST, path)
-    # The folder's passwords also apply to the releases of the sites within it.
-    guards = [it.name async for it in call.client.list(path, kinds=OBJECTS) if can_protect(it.name)]
+    guards, files, newest = list[str](), 0, 0
+    async for record in call.client.list(path, kinds=OBJECTS):
+        files, newest = files + 1, max(newest, record.version)
+        # The folder's passwords also apply to the releases of the sites within it.
+        if can_protect(record.name):
+            guards.append(record.name)
+    client = call.guarding(
+        contents := contents_fact(path, files, newest), history_fact(call.caller.config, path)
+    )
+    client.newest = newest if contents.name in call.seen.values else None
     first = await call.client.listing(path, kinds=OBJECTS)
     removed, check = {*guards, *(it.name for it in first.records)}, partial(call.caller.check, Action.DELETE)
     change = FileChange(
         call.client, query.consent(path), {}, removed, is_leaving=lambda it: kind_of(it) in OBJECTS
     )
     plan = FolderRemoval(path, call.caller.author, check, is_large=first.more)
-    async with change, aclosing(committed_batches(call.client, plan)) as batches:
+    async with change, aclosing(committed_batches(client, plan)) as batches:
         async for _ in batches:
             if not call.request.is_awaited():
                 break
@@ -154,7 +151,7 @@ async def remove_folder(call: Call) -> Document:
 
 
 async def describe_file(call: Call) -> Document:
-    query, name = call.query(_Source), call.request.path.removeprefix(FILES)
+    query, name = call.query(Source), call.request.path.removeprefix(FILES)
     source = await call.services.sources.open(call.caller, name, query.site, query.release)
     [file] = await source.files([name])
     release = (source.site, query.release) if isinstance(source, ReleaseFiles) else None
@@ -183,7 +180,7 @@ async def write_file(call: Call) -> None:
 
     if not query.allow_unseen and (reason := await why_unseen(call, name)):
         raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])
-    await call.services.uploads.handle(call.request, name, review)
+    await call.services.uploads(await call.guarding_file(name)).handle(call.request, name, review)
 
 
 async def review_upload(call: Call) -> Document:
@@ -196,29 +193,11 @@ async def review_upload(call: Call) -> Document:
     return {"files": len(files)}
 
 
-async def create_link(call: Call) -> Document:
-    """Return a link to a file, or to a folder as a zip file."""
-    new = await call.body(_NewLink)
-    is_folder = new.name.endswith("/")
-    if new.version and (is_folder or new.release):
-        raise BadRequest("`version` applies only to a stored file, not to a folder or a release")
-    if new.inline if is_folder else new.only:
-        raise BadRequest("`inline` applies only to a file, and `only` to a folder")
-    link = Link(
-        version=version_in(new.version), site=new.site, release=new.release, inline=new.inline,
-        only=pack_selection(new.only) if new.only else "",
-        expires=ceil(min(time.time() + new.valid_s, call.caller.principal.expires_at)),
-    )  # fmt: skip
-    download = Download(new.name, link, call.caller)
-    await call.services.downloads.check(download)
-    return {"url": call.services.links.url_for(download), "expires_at": link.expires}
-
-
 def file_document(record: Record) -> Document:
     return {
         "name": record.name, "version": format_version(record.version), "size_bytes": record.size,
         "content_type": record.content_type, "modified_at": record.modified,
-        "expires_at": record.expires or None,
+        "expires_at": record.expires or None, **shown(file_fact(record.name, record.version)),
     }  # fmt: skip
 
 
@@ -253,15 +232,14 @@ async def move(call: Call) -> Document | None:
         raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])
     options = [option for option in Option if getattr(body, option)]
     wanted = Move(body.source, body.target, options, body.consent(body.target))
+    client = call.client if wanted.is_folder else await call.guarding_file(body.source)
     try:
-        plan = await plan_move(
-            call.client, wanted, on_file=check, max_files=_MOVED_FILES_MAX, by=caller.author
-        )
+        plan = await plan_move(client, wanted, on_file=check, max_files=_MOVED_FILES_MAX, by=caller.author)
     except NeedsOption as error:
         send_json(call.request, {"error": str(error), "option": error.option}, report_of(error).http_status)
         return None
     # The move continues if the browser leaves, but not if the key is revoked.
-    async with aclosing(committed_batches(call.client, plan)) as batches:
+    async with aclosing(committed_batches(client, plan)) as batches:
         async for _ in batches:
             caller = await call.services.authenticator.caller_of(call.request)
             check(body.source, body.target)

@@ -25,6 +25,7 @@ from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Accepting, FolderChange, file_document
 from dws.web.console.api.serving import why_unseen
 from dws.web.console.requests.parameters import Parameters, version_in
+from dws.web.console.requests.seen import file_fact, shown
 
 UNDO_MAX_CHANGES: Final = 100_000
 _PAGE_ENTRIES: Final = 100
@@ -80,7 +81,9 @@ async def restore_version(call: Call) -> Document:
         raise BadRequest("the version must not be empty")
     call.caller.check_history(wanted.name)
     call.caller.check_version(wanted.name, version)
-    await run_restore(call.client, wanted.name, version, wanted.consent(wanted.name))
+    await run_restore(
+        await call.guarding_file(wanted.name), wanted.name, version, wanted.consent(wanted.name)
+    )
     reason = await why_unseen(call, wanted.name)
     return {"name": wanted.name, "version": wanted.version, "warnings": [reason] if reason else []}
 
@@ -139,6 +142,7 @@ def version_document(page: PageVersion) -> Document:
     return file_document(page.record) | {
         "is_current": revision.is_current, "current_since": revision.since or None,
         "current_until": revision.until or None, "was_removed": revision.was_removed,
+        **shown(file_fact(page.name, page.current)),
     }  # fmt: skip
 
 

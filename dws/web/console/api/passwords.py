@@ -4,13 +4,14 @@ from dws.access.principal import Action
 from dws.errors import BadName
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import host_and_path, resolved_prefix
-from dws.tenancy.records import ROOT, SitePassword
+from dws.tenancy.records import ROOT, SitePassword, page_of
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.records.views import default_view
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder
 from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.seen import Fact, settings_fact, shown
 
 
 class _User(Folder, kw_only=True):
@@ -44,13 +45,15 @@ async def list_passwords(call: Call) -> Document:
         # A user name is half of a credential, so only those who may change it see it.
         if caller.may(Action.CHANGE_PASSWORD, it.prefix):
             stored = it.prefix if is_folder_prefix(it.prefix) else DOMAIN_SCOPES + it.prefix
-            found.append(_document(it) | caller.declaration(SitePassword(stored, it.user, it.previews)))
+            declaration = caller.declaration(SitePassword(stored, it.user, it.previews))
+            found.append(_document(it) | declaration | shown(_fact(caller, stored)))
         elif (it.prefix, it.previews) not in withheld:
             withheld.add((it.prefix, it.previews))
             found.append(_document(it) | {"user": None, "set_at": None, "urls": []})
     may_change = caller.may(Action.CHANGE_PASSWORD, path)
     folder = None if is_domain else folder_document(call, path)
-    return {"passwords": found, "may_change": may_change, "folder": folder}
+    seen = shown(_fact(caller, resolved_prefix(caller.config, path))) if may_change else {}
+    return {"passwords": found, "may_change": may_change, "folder": folder} | seen
 
 
 async def set_password(call: Call) -> Document:
@@ -58,7 +61,9 @@ async def set_password(call: Call) -> Document:
     _check_change(call.caller, new.path)
     # The check for typos would name folders that the caller may not see.
     allow_public = new.allow_public or not call.caller.may(Action.ADMINISTER)
-    info = await call.client.set_password(
+    prefix = resolved_prefix(call.caller.config, new.path)
+    client = call.guarding(_fact(call.caller, prefix, SitePassword(prefix, new.user, new.previews)))
+    info = await client.set_password(
         new.path, new.user, new.password, previews=new.previews, by=by, allow_public=allow_public,
         allow_losses=new.allow_losses,
     )  # fmt: skip
@@ -68,11 +73,22 @@ async def set_password(call: Call) -> Document:
 async def remove_password(call: Call) -> Document:
     old, by = call.query(_Removal), call.caller.author
     _check_change(call.caller, old.path)
-    [info] = await call.client.remove_password(
+    client = call.guarding(_fact(call.caller, resolved_prefix(call.caller.config, old.path, is_removal=True)))
+    [info] = await client.remove_password(
         old.path, old.user, previews=old.previews, by=by, allow_public=old.allow_public,
         allow_secret=old.allow_secret, allow_losses=old.allow_losses,
     )  # fmt: skip
     return _document(info)
+
+
+def _fact(caller: Caller, prefix: str, *added: SitePassword) -> Fact:
+    """Return the fact that the passwords of a stored prefix are unchanged."""
+    stored = (
+        it for it in caller.config.records.values() if isinstance(it, SitePassword) and it.prefix == prefix
+    )
+    return settings_fact(
+        caller.config, f"the passwords for {shown_prefix(prefix)}", map(page_of, (*stored, *added))
+    )
 
 
 def _is_address(caller: Caller, path: str) -> bool:

@@ -9,11 +9,13 @@ from dws.access.principal import Action
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.passwords import password_prefix, shown_prefix
+from dws.tenancy.proxies import checked_name
 from dws.tenancy.proxy_health import ProxyInfo
-from dws.tenancy.records import Domain
+from dws.tenancy.records import Domain, Proxy, page_of
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.sites import certificate_summary, site_url
 from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.seen import Fact, settings_fact, shown
 
 
 class _Name(Parameters):
@@ -87,13 +89,19 @@ async def set_proxy(call: Call) -> Document:
     change = await call.body(_Change)
     options = asdict(change)
     options["error_page"] = None if change.error_page is None else change.error_page.encode()
-    return _outcome(await call.client.set_proxy(**options, by=call.caller.author))
+    client = call.guarding(_fact(call, *checked_name(change.name)))
+    return _outcome(await client.set_proxy(**options, by=call.caller.author))
 
 
 async def remove_proxy(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     old = call.query(_Removal)
-    return {"name": (await call.client.remove_proxy(**asdict(old), by=call.caller.author)).name}
+    client = call.guarding(_fact(call, *checked_name(old.name)))
+    return {"name": (await client.remove_proxy(**asdict(old), by=call.caller.author)).name}
+
+
+def _fact(call: Call, host: str, path: str) -> Fact:
+    return settings_fact(call.caller.config, f"the settings of {host}{path}", [page_of(Proxy(host, path))])
 
 
 def _outcome(info: ProxyInfo) -> Document:
@@ -110,4 +118,5 @@ def _domain_document(
         "password_path": shown_prefix(password_prefix(domain, info.proxy.path)),
         "certificate": certificate_summary(certificate),
         **call.caller.declaration(info.proxy),
+        **shown(_fact(call, info.proxy.host, info.proxy.path)),
     }

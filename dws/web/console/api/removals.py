@@ -75,6 +75,8 @@ async def _plan(call: Call, target: Target) -> RemovalPlan:
 
 async def _remove(call: Call, target: Target, confirmed: str) -> Document:
     plan = await _plan(call, target)
+    if call.seen.values and not target.is_bucket:
+        await call.on_site(target.prefix, lambda site: None)  # The plan leaves out which release is live.
     by_owner = is_owner(call.caller.principal, plan.settings or Bucket(target.bucket))
     by_owner = by_owner and not target.revokes_keys
     await carry_out(call.client, plan, confirmed, by=call.caller.author, by_owner=by_owner)

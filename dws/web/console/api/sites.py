@@ -26,7 +26,7 @@ from dws.tenancy.certificates import (
     certificate_infos,
 )
 from dws.tenancy.orders import ORDERS, orders_of
-from dws.tenancy.records import Domain, view_of
+from dws.tenancy.records import Domain, page_of, view_of
 from dws.tenancy.records.domains import rule_view
 from dws.tenancy.records.restrictions import Right
 from dws.tenancy.records.views import selected
@@ -37,6 +37,7 @@ from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.seen import Fact, live_fact, release_fact, settings_fact, shown
 
 _LISTED_CHANGES: Final = 500
 _PROBLEMS: Final = (CertificateState.FAILED, CertificateState.EXPIRING, CertificateState.EXPIRED)
@@ -139,7 +140,14 @@ async def describe_site(call: Call) -> Document:
         "domains": [_domain_document(call, it, prefix, certificates.get(it.host)) for it in domains],
         "redirects": [_domain_document(call, it, "/", certificates.get(it.host)) for it in redirects],
         "releases": [release_document(call, it, domains, may_deploy) for it in reversed(releases)],
+        **shown(live_among(prefix, releases)),
     }
+
+
+def live_among(site: str, releases: list[ReleaseInfo]) -> Fact:
+    return next(
+        (live_fact(site, it.number, it.made_at) for it in releases if it.state == "shown"), live_fact(site)
+    )
 
 
 async def activate_release(call: Call) -> Document:
@@ -154,9 +162,10 @@ async def activate_release(call: Call) -> Document:
             raise BadRequest("`old_passwords` applies only to a rollback, not to a preview")
         return site.release(wanted.release, **wanted.accepted)
 
-    change, notices = await call.on_site(prefix, activate)
+    (change, releases), notices = await call.on_site(prefix, lambda it: (activate(it), it.releases()))
+    made = [it for it in releases if it.number == change.shown]
     document = {"release": change.shown, "previous": change.previous or None}
-    return document | {"warnings": notices}
+    return document | {"warnings": notices} | shown(live_among(prefix, made))
 
 
 async def withdraw_files(call: Call) -> Document:
@@ -204,7 +213,7 @@ async def list_domains(call: Call) -> Document:
         {
             "host": unicode_host(host), "target": it.target, "aliases": list(map(unicode_host, it.aliases)),
             "rules": [toml_value(rule_view(rule)) for rule in it.rules],
-            **call.caller.declaration(it),
+            **call.caller.declaration(it), **shown(_domain_fact(call, host)),
         }
         for host, it in sorted(call.caller.config.domains.items())
     ]  # fmt: skip
@@ -214,8 +223,9 @@ async def list_domains(call: Call) -> Document:
 async def add_domain(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     new, by = await call.body(_AcceptedDomain), call.caller.author
-    move = partial(call.client.set_domain, allow_losses=new.allow_losses)
-    added = await (move if new.move else call.client.add_domain)(
+    client = call.guarding(_domain_fact(call, checked_host(new.host))) if new.move else call.client
+    move = partial(client.set_domain, allow_losses=new.allow_losses)
+    added = await (move if new.move else client.add_domain)(
         new.host, to=new.site, by=by, allow_public=new.allow_public, allow_secret=new.allow_secret
     )
     return {"host": added.host}
@@ -224,7 +234,13 @@ async def add_domain(call: Call) -> Document:
 async def remove_domain(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     old, by = call.query(_RemovedHost), call.caller.author
-    return {"host": (await call.client.remove_domain(old.host, by=by, allow_public=old.allow_public)).host}
+    client = call.guarding(_domain_fact(call, checked_host(old.host)))
+    return {"host": (await client.remove_domain(old.host, by=by, allow_public=old.allow_public)).host}
+
+
+def _domain_fact(call: Call, host: str) -> Fact:
+    records = (Domain(host), *call.caller.config.proxies.get(host, ()))
+    return settings_fact(call.caller.config, f"the settings of {unicode_host(host)}", map(page_of, records))
 
 
 async def retry_certificate(call: Call) -> Document:
@@ -243,6 +259,7 @@ def release_document(call: Call, release: ReleaseInfo, domains: list[Domain], ma
         "key": release.key_name or None, "message": release.message, "files": release.files,
         "size_bytes": release.size_bytes, "preview_name": release.preview_name or None,
         "preview_path": path or None, "preview_url": url if path else None,
+        **shown(release_fact(release.number, release.made_at, is_preview=release.state == "preview")),
     }  # fmt: skip
 
 
@@ -281,6 +298,7 @@ def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInf
         "certificate": certificate_summary(info),
         "proxies": sorted(it.name for it in call.caller.config.proxies.get(domain.host, ())),
         **call.caller.declaration(domain),
+        **shown(_domain_fact(call, domain.host)),
     }
 
 

@@ -14,6 +14,8 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
+from msgspec.structs import replace
+
 from dws.access.exposure import is_headers_file
 from dws.client.download import LocatePages, Page
 from dws.deploy.rule_files import WITHHELD_HEADERS
@@ -29,8 +31,9 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.requests.caller import owner_of
 from dws.web.console.requests.responses import INERT
+from dws.web.console.requests.seen import fingerprint
 from dws.web.console.services.file_sources import Entry, FileSource, FileSources
-from dws.web.console.services.links import Download, Links
+from dws.web.console.services.links import Download, Link, Links
 from dws.web.console.services.zip_stream import Member, safe_paths, zip_pieces
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
@@ -54,6 +57,7 @@ _FILES_AT_ONCE: Final = 100
 _LISTINGS_AT_ONCE: Final = 2
 _LISTING_WAIT_S: Final = 60.0
 _PREVIEWED_TYPES: Final = ("image/", "video/", "audio/")
+_ENDED: Final = "this link has ended, because a file of it was deleted, moved or replaced; ask for another"
 
 
 class _ZippedFile(NamedTuple):
@@ -81,13 +85,23 @@ class Downloads:
         self._listings = SharedBudget(_LISTINGS_AT_ONCE, "too many zip files are being prepared; retry later")
         self._connection_shares: WeakKeyDictionary[Tls, SharedBudget] = WeakKeyDictionary()
 
-    async def check(self, download: Download) -> None:
-        """Raise the error that a download would get now, because a browser would not show its text."""
-        if download.name.endswith("/"):
-            with Claim(self._transfers.requests, owner=_owner(download)) as memory:
-                await self._zipped_files(download, memory)
-        else:
-            await self._page(download)
+    async def pinned(self, download: Download) -> Link:
+        """Return a new link that gives only the present content of its files.
+
+        This raises the error that a download would get now, because a browser would not show its text.
+        """
+        if not download.name.endswith("/"):
+            return replace(download.link, state=(await self._page(download))[1])
+        with Claim(self._transfers.requests, owner=_owner(download)) as memory:
+            files = await self._zipped_files(download, memory)
+            state, newest = await in_thread(memory.owner, _state_of, files)
+        return replace(download.link, state=state, newest=newest)
+
+    async def has_ended(self, name: str, link: Link) -> bool:
+        """Return True if a link's stored file has changed. Folders and releases are too costly to check."""
+        if name.endswith("/") or link.release:
+            return False
+        return link.state != (await self._stored_version(name, link))[1]
 
     async def send(self, request: Exchange, download: Download) -> None:
         with self._transfers.admit(request, _owner(download)) as memory:
@@ -98,9 +112,11 @@ class Downloads:
 
     async def _send_file(self, request: Exchange, download: Download) -> None:
         try:
-            page = await self._page(download)
+            page, state = await self._page(download)
         except NotFound:
-            raise HttpError(404, "the file of this link has been deleted") from None
+            raise HttpError(404, _ENDED) from None
+        if state != download.link.state:
+            raise HttpError(404, _ENDED)
         shown = Representation(page.size, page.digest.hex(), None, _type_of(download))
         result = evaluate_conditions(shown, request.known, request.method)
         standard = (it for it in page_headers(shown, result) if not it[0].startswith("access-control-"))
@@ -116,6 +132,11 @@ class Downloads:
     async def _send_zip(self, request: Exchange, download: Download, memory: Claim) -> None:
         headers = [*_isolating_headers(download), ("content-type", "application/zip")]
         files = await self._zipped_files(download, memory)
+        if (
+            download.link.state
+            and download.link.state != (await in_thread(memory.owner, _state_of, files))[0]
+        ):
+            raise HttpError(404, _ENDED)
         members = self._members(download, files if request.method == "GET" else [])
         with Claim(self._share_of(request), memory.amount):
             try:
@@ -135,7 +156,8 @@ class Downloads:
         link = download.link
         return await self._sources.open(download.caller, download.name, link.site, link.release)
 
-    async def _page(self, download: Download) -> Page:
+    async def _page(self, download: Download) -> tuple[Page, str]:
+        """Return the page of a link's file, and the file's state."""
         source, name, version = await self._source(download), download.name, download.link.version
         download.caller.check_version(name, version)
         if version and not download.caller.has_right(Right.HISTORY, name):
@@ -144,8 +166,21 @@ class Downloads:
             if current.record is None or current.record.version != version:
                 download.caller.check_history(name)
         if download.link.release:
-            name = (await source.files([name]))[0].page
-        return (await self._locate([name], [version] if version else []))[0]
+            [file] = await source.files([name])
+            return (await self._locate([file.page], []))[0], fingerprint(file.page)
+        version, state = await self._stored_version(name, download.link)
+        if not version:
+            raise NotFound(f"no such {'version of the ' * bool(download.link.version)}file: {name}")
+        return (await self._locate([name], [version]))[0], state
+
+    async def _stored_version(self, name: str, link: Link) -> tuple[int, str]:
+        """Return the version that a link would give and its state, or 0 and "" if there is none."""
+        found = await self._cluster.client.find_version(name, link.version)
+        if found is None or not (link.version or found.revision.is_current):
+            return 0, ""
+        # A restore keeps the number of a version, but must not bring its links back.
+        restored_in = found.revision.order if found.revision.earlier and not link.version else 0
+        return found.version, fingerprint(found.version, restored_in)
 
     async def _zipped_files(self, download: Download, memory: Claim) -> PackedList[_ZippedFile]:
         """Return the files of a zip file, and add the memory that its download needs to `memory`."""
@@ -160,6 +195,8 @@ class Downloads:
         source, needed_bytes = await self._source(download), 0
         files: list[Entry] = []
         async for file in _selected_files(source, (download.name + it for it in download.link.selection)):
+            if 0 < download.link.newest < file.version:
+                continue
             needed_bytes += (size_bytes := _ZIP_FILE_BYTES + 3 * sys.getsizeof(file.name))
             if len(files) == _ZIP_MAX_FILES or needed_bytes > self._zip_list_bytes:
                 raise OverBound(
@@ -167,7 +204,7 @@ class Downloads:
                 )
             memory.add(size_bytes)
             files.append(file._replace(record=None))
-        if not files:
+        if not (files or download.link.state):
             raise NotFound(f"{download.name} has no files to download; for a deployed site, open its folder")
         return files
 
@@ -194,6 +231,8 @@ class Downloads:
                     continue
                 page = located[name]
                 if version not in (0, page.version):
+                    if download.link.state:
+                        raise NotFound(_ENDED)
                     modified_at = await self._modified_at(page)
                 if small:
                     yield Member(path, page.size, modified_at, _once(fetched[page.name]))
@@ -236,6 +275,14 @@ def _packed(folder: str, entries: list[Entry]) -> PackedList[_ZippedFile]:
     for path, entry in zip(paths, entries, strict=True):
         files.append(_ZippedFile(path, entry.page, entry.size_bytes, entry.modified_at, entry.version))
     return files
+
+
+def _state_of(files: Iterable[_ZippedFile]) -> tuple[str, int]:
+    """Return the fingerprint of a zip file's content, and the highest version in it."""
+    state, newest = "", 0
+    for file in files:
+        state, newest = fingerprint(state, file.path, file.page, file.version), max(newest, file.version)
+    return state or "empty", newest
 
 
 def _isolating_headers(download: Download) -> Headers:

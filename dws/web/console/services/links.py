@@ -3,6 +3,9 @@
 A link is signed with the secret of the access key that made it, as a presigned S3 URL is. It therefore works
 at every console of the cluster, and ends when that key is revoked or expires. A cluster without keys has no
 such secret, so its links end when the console restarts.
+
+The signature also covers the state of the link's files, so a link never gives later content. A share link has
+a record in addition. Each request looks that up at the balancer, so removing it ends the link on every host.
 """
 
 import base64
@@ -10,7 +13,7 @@ import hmac
 import secrets
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 from urllib.parse import quote, urlencode
 
@@ -21,6 +24,9 @@ from msgspec.structs import asdict, replace
 from dws.access.principal import FrontEnd, Principal
 from dws.auth.access_keys import AccessKeyChecker
 from dws.errors import OverBound
+from dws.protocol.messages import Record
+from dws.protocol.names import SHARE_LINKS
+from dws.sdk.paging import pages_of
 from dws.tenancy.config import DEFAULTS
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import AccessKey, BadToken
@@ -29,6 +35,7 @@ from dws.web.base.link import ClusterLink
 from dws.web.console.requests.authentication import KEYLESS
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import query_of
+from dws.web.console.requests.seen import fingerprint
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import HttpError
 
@@ -43,13 +50,19 @@ class Link(Struct, frozen=True, kw_only=True):
     """The query of a link. Other parameters are ignored, because mail and chat programs add their own.
 
     Attributes:
-        version: The file's version, or 0 for whichever is current when the link is used.
+        id: The name of a share link's record. The link behind a user's own download has none.
+        state: The fingerprint of the files when the link was made.
+        newest: The highest version among a folder's files at that time.
+        version: A version of the file that need not be current, or 0.
         site: With `release`, the release that has the file or folder.
         only: The selected entries of a folder, from `pack_selection`.
         inline: True if the browser's PDF viewer is to show the file.
     """
 
     key: str = ""
+    id: str = ""
+    state: str = ""
+    newest: int = 0
     version: int = 0
     site: str = ""
     release: int = 0
@@ -87,6 +100,7 @@ def pack_selection(paths: Sequence[str]) -> str:
 
 class Links:
     def __init__(self, cluster: ClusterLink) -> None:
+        self._client = cluster.client
         self._watch = cluster.watch
         self._checker = AccessKeyChecker(cluster.keyring.identity) if cluster.keyring else None
         self._local_secret = secrets.token_hex(32)
@@ -94,7 +108,7 @@ class Links:
     def url_for(self, download: Download) -> str:
         """Return the path and query of a signed link."""
         name, link, key = download.name, download.link, download.caller.principal.key
-        fields = asdict(replace(link, key=key.id if key else "", signature=self._signature(key, name, link)))
+        fields = asdict(replace(link, signature=self._signature(key, name, link)))
         return f"{LINKS}{quote(name)}?{urlencode({each: it for each, it in fields.items() if it})}"
 
     async def verified(self, request: Exchange) -> Download:
@@ -108,7 +122,7 @@ class Links:
         return Download(name, link, caller)
 
     async def signer(self, name: str, link: Link) -> Caller:
-        """Return the caller who signed a link. Raises HttpError if its key or its bucket has ended."""
+        """Return the caller who signed a link. Raises HttpError if the link was withdrawn or has ended."""
         config = await self._watch.current()
         key = config.keys.get(link.key)
         try:
@@ -118,7 +132,9 @@ class Links:
                 403, "this link no longer works, because its access key was revoked or has expired"
             ) from None
         if not hmac.compare_digest(expected.encode(), link.signature.encode()):
-            raise HttpError(403, "this link is not valid; check that it was copied whole")
+            raise HttpError(403, "this link is not valid; check that it was copied whole, or ask for another")
+        if link.id and not await self._client.internal.record(SHARE_LINKS + link.id):
+            raise HttpError(403, "this link was withdrawn, or has expired")
         return Caller(config, Principal.of_key(FrontEnd.CONSOLE, key) if key else KEYLESS)
 
     def _signature(self, key: AccessKey | None, name: str, link: Link) -> str:
@@ -129,11 +145,23 @@ class Links:
             raise BadToken("is unknown")
         else:
             secret = self._checker.secret_of(key, time.time())
-        signed: list[object] = [_PURPOSE, name, link.version, link.expires]
-        # Even an admin's link must not open the file of the same name in a later bucket.
-        if since := self._watch.config.buckets.get(folder_of(name), DEFAULTS).grants_since:
-            signed.append(since)
-        # A link to a stored file has the same signature in every version of dws.
-        if any(options := (link.site, link.release, link.only, link.inline)):
-            signed.append(options)
+        signed = [_PURPOSE, name, self.id_prefix(name), replace(link, signature="")]
         return hmac.new(secret.encode(), msgspec.json.encode(signed), "sha256").hexdigest()
+
+    def id_prefix(self, name: str) -> str:
+        """Return what the ids of a bucket's links start with. A later bucket of the same name has another."""
+        bucket = folder_of(name)
+        return fingerprint(bucket, self._watch.config.buckets.get(bucket, DEFAULTS).grants_since)
+
+    async def store(self, name: str, link: Link) -> None:
+        """Store the record of a share link. The link's URL cannot be derived from it."""
+        page = SHARE_LINKS + link.id
+        extra = {"name": name, "link": msgspec.json.encode(replace(link, only="")).decode()}
+        await self._client.put({page: b""}, extras={page: extra}, expires={page: link.expires})
+
+    async def stored(self, id_prefix: str, after: str = "") -> AsyncIterator[tuple[str, Link, Record]]:
+        """Yield the file or folder, the link and the record of each share link, in the order of their ids."""
+        async for record in pages_of(
+            self._client, SHARE_LINKS + id_prefix, after=SHARE_LINKS + after
+        ).records():
+            yield record.extra["name"], msgspec.json.decode(record.extra["link"], type=Link), record

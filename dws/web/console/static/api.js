@@ -3,6 +3,8 @@
 // The token is kept in sessionStorage, which belongs to this origin and tab. A cookie would also be sent to the other
 // ports of this host, where hosted sites run.
 
+import {refresh} from "./routing.js";
+
 const TOKEN = "dws-token";
 const SIGN_OUT_REASON = "dws-sign-out-reason";
 const RETRY_FOR_MS = 60_000;
@@ -39,6 +41,8 @@ export function takeSignOutReason() {
 export const isSigningOut = () => sessionStorage.getItem(SIGN_OUT_REASON) !== null;
 
 const authorization = (token = sessionStorage.getItem(TOKEN)) => token ? {authorization: `Bearer ${token}`} : {};
+// `seen` comes from the documents that the user acts on. The API answers 412 if they no longer hold.
+const precondition = seen => seen ? {"dws-seen": JSON.stringify(seen)} : {};
 const announceChange = () => dispatchEvent(new Event("dws-changed"));
 const unreachable = () => new ApiError(0, "the console did not respond; check the connection");
 
@@ -57,24 +61,26 @@ function failure(status, body) {
     // A reverse proxy's error page is not JSON, so the status is all that is known.
   }
   if (status === 401 && hasKey()) signOut(text);
+  if (status === 412) text += ", so this change was not made. Look at the current state before you try again.";
   return new ApiError(status, status === 503 ? `the cluster is busy or unreachable, so try again in a moment (${text})` : text, option, hazards);
 }
 
 // Return a successful Response, or throw an ApiError.
-export async function open(url, {method = "GET", body, signal, token} = {}) {
-  const headers = {...authorization(token), ...body && {"content-type": "application/json"}};
+export async function open(url, {method = "GET", body, signal, token, seen} = {}) {
+  const headers = {...authorization(token), ...precondition(seen), ...body && {"content-type": "application/json"}};
   const response = await fetch(url, {method, headers, signal, body: body && JSON.stringify(body)}).catch(() => {
     throw unreachable();
   });
+  if (response.status === 412) refresh();
   if (!response.ok) throw failure(response.status, await response.text());
   if (method !== "GET") announceChange();
   return response;
 }
 
-export const get = async (route, query) => (await open(urlOf(route, query))).json();
-export const remove = async (route, query, signal) => (await open(urlOf(route, query), {method: "DELETE", signal})).json();
-export const post = async (route, body) => (await open(urlOf(route), {method: "POST", body})).json();
-export const patch = async (route, body) => (await open(urlOf(route), {method: "PATCH", body})).json();
+export const get = async (route, {seen, ...query} = {}) => (await open(urlOf(route, query), {seen})).json();
+export const remove = async (route, {seen, ...query}, signal) => (await open(urlOf(route, query), {method: "DELETE", signal, seen})).json();
+export const post = async (route, {seen, ...body}) => (await open(urlOf(route), {method: "POST", body, seen})).json();
+export const patch = async (route, {seen, ...body}) => (await open(urlOf(route), {method: "PATCH", body, seen})).json();
 
 // Return a file's metadata, or null if it does not exist.
 export async function describeFile(name, source = {}) {
@@ -87,11 +93,11 @@ export async function describeFile(name, source = {}) {
 }
 
 // Send a Blob, and return the response's text. Unlike fetch, XMLHttpRequest reports the progress of an upload.
-export const upload = (method, url, blob, {headers = {}, onProgress, signal}) => new Promise((resolve, reject) => {
+export const upload = (method, url, blob, {headers = {}, seen, onProgress, signal}) => new Promise((resolve, reject) => {
   signal.throwIfAborted();
   const request = new XMLHttpRequest();
   request.open(method, url);
-  for (const header of Object.entries({...authorization(), ...headers})) request.setRequestHeader(...header);
+  for (const header of Object.entries({...authorization(), ...precondition(seen), ...headers})) request.setRequestHeader(...header);
   request.upload.onprogress = event => onProgress(event.loaded);
   request.onload = () => request.status < 300 ? resolve(request.responseText) : reject(failure(request.status, request.responseText));
   request.addEventListener("load", () => request.status < 300 && announceChange());

@@ -32,7 +32,7 @@ function banner(change) {
     body: el("p", {}, change.is_running && "It stops within seconds. ", "What it has already done is not reversed."),
     line: () => dws("bulk", "abandon", change.id), submit: "Abandon", isDestructive: true,
     run: async () => {
-      await remove("bulk-changes", {id: change.id});
+      await remove("bulk-changes", {id: change.id, seen: change.seen});
       refresh();
       notify(`Abandoned the ${subject}.`);
     },

@@ -51,6 +51,8 @@ export function openDialog(title, {body, line, submit, cancel = submit ? "Cancel
       dialog.close();
     } catch (error) {
       const reason = inFormWords(error.message, dialog);
+      // The dialog describes a state that is gone.
+      if (error.status === 412) dialog.close();
       if (dialog.open) fill(errorBox, message("bad", reason)).hidden = false;
       else notify(error === abort.signal.reason ? STOPPED : reason, {tone: "warn"});
     } finally {

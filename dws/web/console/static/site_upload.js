@@ -13,21 +13,21 @@ export function filesBody(picked, fields = {}) {
 }
 
 // Send a request that makes a release. It is repeated only if its body was cut off, because it then had no effect.
-export function sendRelease(method, url, body, {onProgress, signal}) {
+export function sendRelease(method, url, body, {onProgress, signal, seen}) {
   let isSent = false;
   const track = sentBytes => {
     isSent = sentBytes === body.size;
     onProgress?.(sentBytes);
   };
-  return withRetries(() => upload(method, url, body, {onProgress: track, signal}), signal, () => body.size > 0 && !isSent);
+  return withRetries(() => upload(method, url, body, {onProgress: track, signal, seen}), signal, () => body.size > 0 && !isSent);
 }
 
-export async function sendFiles(url, body, progress, signal) {
+export async function sendFiles(url, body, progress, signal, seen) {
   // Without a value, the bar shows that the console is still working.
   const onProgress = sentBytes => sentBytes < body.size ? progress.value = sentBytes / body.size : progress.removeAttribute("value");
   progress.hidden = false;
   try {
-    return JSON.parse(await sendRelease("POST", url, body, {onProgress, signal}));
+    return JSON.parse(await sendRelease("POST", url, body, {onProgress, signal, seen}));
   } finally {
     progress.hidden = true;
   }

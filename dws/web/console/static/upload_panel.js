@@ -140,14 +140,14 @@ function showControls(having) {
     failed.length > 0 && message("bad", actions(`${files(failed.length)} could not be uploaded.`, button("Retry all", () => queue.send(failed)))),
     existing.length > 0 && message("warn", actions(
       `${files(existing.length)} with the same name already ${existing.length === 1 ? "exists" : "exist"}. `,
-      `Replacing deletes the stored content. ${[...new Set(existing.map(item => recoveryText(item.folder)))].join(" ")}`,
+      `Replacing deletes the stored content. ${[...new Set(existing.map(item => recoveryText(item.clash.folder)))].join(" ")}`,
       button("Replace all", () => queue.send(existing, {replaces: true})), button("Skip all", () => queue.skip(existing)))),
     heldBack.length > 0 && message("warn", `A _headers or netlify.toml file may set a password, so ${files(heldBack.length)} will wait until it is stored or skipped.`),
     el("ul", {}, [...failed, ...existing].slice(0, ROWS_MAX).map(problemRow)));
 }
 
 const problemRow = item => el("li", {class: "upload"},
-  el("span", {}, text(item.name), sub(item.state === "exists" ? "Already exists" : inFormWords(item.hazards?.map(hazardText).join(" ") ?? item.error))),
+  el("span", {}, text(item.name), sub(item.state === "exists" && !item.replaces ? "Already exists" : inFormWords(item.hazards?.map(hazardText).join(" ") ?? item.error))),
   actions(
     item.state === "exists" ? button("Replace", () => queue.send([item], {replaces: true}), "quiet red", item.name)
       : button("Retry", () => queue.send([item]), "quiet", item.name),

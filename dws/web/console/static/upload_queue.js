@@ -1,6 +1,6 @@
 // Uploads files a few at a time, each in its own request, so that each can fail and be retried by itself.
 
-import {ApiError, describeFile, fileUrl, open, post, upload, withRetries} from "./api.js";
+import {ApiError, describeFile, fileUrl, get, open, post, upload, withRetries} from "./api.js";
 import {isPasswordFile, parentOf} from "./routing.js";
 
 const AT_ONCE = 4;
@@ -92,7 +92,12 @@ export class UploadQueue {
     try {
       await this.#put(item);
     } catch (error) {
-      if (error.status !== 412 || !item.wasSent || !await isStored(item)) throw error;
+      if (error.status !== 412) throw error;
+      if (item.wasSent && await isStored(item)) return;
+      // Replace applies only to the version that is reported now.
+      const {folder, versions} = await get("versions", {name: item.name});
+      item.clash = {folder, seen: {file: "", ...versions[0]?.seen, ...folder.seen}};
+      throw error;
     }
   }
 
@@ -103,6 +108,7 @@ export class UploadQueue {
     const query = new URLSearchParams({allow_unseen: false, ...item.consent});
     await upload("PUT", `${fileUrl(item.name)}?${query}`, item.file.slice(), {
       headers: item.replaces ? {} : {"if-none-match": "*"},
+      seen: item.replaces && item.clash.seen,
       signal: item.abort.signal,
       onProgress: sentBytes => {
         item.sentBytes = sentBytes;
@@ -116,7 +122,7 @@ export class UploadQueue {
 async function isStored({name, file, abort: {signal}}) {
   const stored = await describeFile(name);
   if (stored?.size_bytes !== file.size) return false;
-  const {url} = await post("links", {name, version: stored.version, valid_s: COMPARE_MAX_S});
+  const {url} = await post("links", {name, version: stored.version, valid_s: COMPARE_MAX_S, listed: false});
   const reader = (await open(url, {signal})).body.getReader();
   for (let offset = 0; offset < file.size;) {
     const {value: theirs} = await reader.read();

@@ -1,4 +1,4 @@
-// Access keys, bucket settings and the audit log for an admin. A customer sees only their own key.
+// Access keys, share links, bucket settings and the audit log for an admin. A customer sees only their own key and links.
 
 import {get} from "../api.js";
 import {dws, periodArgument} from "../commands.js";
@@ -7,12 +7,13 @@ import {card, command, details, el, fill, heading, select, text} from "../ui.js"
 import {DAY_S, date, exactDate, period} from "../wording.js";
 import {bucketsCard} from "./buckets.js";
 import {grantsText, keysCard} from "./keys.js";
+import {linksCard} from "./links.js";
 
 const AUDIT_PERIODS = [1, 7, 30, 400].map(days => days * DAY_S);
 const AUDIT_COLUMNS = ["Action", "Target", "Details", "Author", ["Time", DATE]];
 
 export const accessPage = ({session}) =>
-  [heading("Access"), session.is_admin ? [keysCard(session), bucketsCard(session), auditCard()] : ownKeyCard(session.key)];
+  [heading("Access"), session.is_admin ? [keysCard(session), linksCard(), bucketsCard(session), auditCard()] : [ownKeyCard(session.key), linksCard()]];
 
 const ownKeyCard = key => card("Your access key", null, details([
   ["Name", key.name], ["Id", key.id], ["Grants", grantsText(key)], ["Expires", key.expires_at ? date(key.expires_at) : "never"],

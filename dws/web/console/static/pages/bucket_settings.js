@@ -76,7 +76,7 @@ export function bucketSettingsDialog(bucket) {
     body: [el("div", {class: "stack", onchange: showConsequences}, form.controls), consequences, asking.box], line, submit: "Save",
     run: async () => {
       if (!Object.keys(form.changes()).length) return;
-      await asking.run(answer => patch("buckets", {name: bucket.path, ...form.changes(), ...answer}));
+      await asking.run(answer => patch("buckets", {name: bucket.path, seen: bucket.seen, ...form.changes(), ...answer}));
       refresh();
       notify(`Changed the settings of ${bucket.name}.`, {line: line()});
     },

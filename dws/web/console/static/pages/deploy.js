@@ -7,7 +7,7 @@ import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
 import {acceptDrops, chooseFiles, isHidden, topNames} from "../picking.js";
-import {hrefOf, navigate} from "../routing.js";
+import {hrefOf, navigate, refresh} from "../routing.js";
 import {filesBody, progressBar, sendFiles} from "../site_upload.js";
 import {actions, button, checkbox, el, field, fill, input, message, notify, text, warnings} from "../ui.js";
 import {hiddenFilesChoice} from "../upload_panel.js";
@@ -52,14 +52,14 @@ function deployDialog(session, site, source) {
   const hiddenBox = el("div", {hidden: !hidden.control}, hidden.control), progress = progressBar();
   const choices = () => ({site: target.value.trim(), include_hidden: hidden.areIncluded()});
   const asking = consent();
-  let hazards = [];
+  let hazards = [], seen;
   const askIfNeeded = () => {
     asking.clear();
     if (hazards.length && hazards.every(each => each.option) && !isPreview.checked) asking.ask("", hazards);
   };
   isPreview.addEventListener("change", askIfNeeded);
   const review = reviewer(source, choices, found => {
-    hazards = found.hazards;
+    ({hazards, seen} = found);
     askIfNeeded();
     // Only the console knows the names in a zip.
     if (hidden.control || !found.hidden.length) return;
@@ -82,7 +82,7 @@ function deployDialog(session, site, source) {
     run: async signal => {
       const query = {...choices(), message: description.value, preview: isPreview.checked};
       if (!await review.isSettled()) throw new Error("Nothing was deployed yet. Read the warning above, and press Deploy again to continue.");
-      const made = await asking.run(answer => send(source, {...query, ...answer}, progress, signal));
+      const made = await asking.run(answer => send(source, {...query, seen: query.preview ? null : seen, ...answer}, progress, signal));
       navigate(hrefOf("sites", {site: made.site}));
       const outcome = !made.is_new ? "already has these files" : made.state === "preview" ? "is ready as a preview" : "is live";
       notify(`Release ${made.release} of ${made.site} ${outcome}.`, {line: line(), more: made.warnings});
@@ -93,6 +93,7 @@ function deployDialog(session, site, source) {
   target.addEventListener("input", () => {
     review.clear();
     asking.clear();
+    seen = null;
     clearTimeout(typing);
     typing = setTimeout(() => dialog.open && review.update(), TYPING_PAUSE_MS);
   });
@@ -158,5 +159,8 @@ const findings = found => [
   warnings(found.warnings),
 ];
 
-const send = (source, query, progress, signal, edited) =>
-  sendFiles(urlOf("deploys", {...query, format: source.format}), source.body(query, edited), progress, signal);
+const send = (source, {seen, ...query}, progress, signal, edited) =>
+  sendFiles(urlOf("deploys", {...query, format: source.format}), source.body(query, edited), progress, signal, seen).catch(error => {
+    if (error.status === 412) refresh();
+    throw error;
+  });

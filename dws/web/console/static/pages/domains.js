@@ -6,7 +6,7 @@ import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, declared, el, field, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, declared, el, field, fill, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date} from "../wording.js";
 
 export const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
@@ -25,7 +25,7 @@ export function domainsCard(session, site) {
   const row = ({host, url, prefix, redirect_to: target, certificate, proxies, ...domain}) => [
     [url ? siteLink(host, url) : text(host), sub(target && `redirects to ${target}`), proxies.map(proxyNote), declared(domain)],
     certificatePill(certificate), certificateDetails(session, certificate),
-    session.is_admin && actions(retryButton(host, certificate), button("Remove", () => removeDialog(host, target ?? prefix, proxies), "quiet red", host)),
+    session.is_admin && actions(retryButton(host, certificate), button("Remove", () => removeDialog(host, target ?? prefix, proxies, domain.seen), "quiet red", host)),
   ];
   return card("Domains", session.is_admin && button("Add domain", () => addDialog(site.site)),
     table(["Domain", "Certificate", "Details", BUTTONS], [...site.domains, ...site.redirects].map(row), "This site has no domain."),
@@ -47,26 +47,30 @@ async function retry(host) {
   notify(`A gateway now orders a certificate for ${host}. Reload this page in a few seconds.`, {line: dws("cert", "retry", host)});
 }
 
-function addDialog(site) {
-  const host = input("host", {required: true, placeholder: "www.example.org"});
+async function addDialog(site) {
+  const {domains} = await get("domains"), current = note();
+  const existing = () => domains.find(each => each.host === host.value.trim().toLowerCase());
+  const oninput = () => fill(current, existing() && `This domain now leads to ${existing().target}.`);
+  const host = input("host", {required: true, placeholder: "www.example.org", oninput});
   const move = input("move", {type: "checkbox"});
   const line = () => dws("domain", move.checked ? "set" : "add", host.value.trim() || "HOST", "--to", site);
   const asking = consent("allow_public");
   openDialog(`Add a domain to ${site}`, {
     body: [
-      field("Host name", host, "Point its DNS record at a gateway."), checkbox("Move it here from another folder", move, "It keeps its proxies and passwords."),
+      field("Host name", host, "Point its DNS record at a gateway."), current,
+      checkbox("Move it here from another folder", move, "It keeps its proxies and passwords."),
       note("A domain publishes the site, even in a private bucket. Passwords apply there too."), asking.box,
     ],
     line, submit: "Add",
     run: async () => {
-      const added = await asking.run(answer => post("domains", {host: host.value, site, move: move.checked, ...answer}));
+      const added = await asking.run(answer => post("domains", {host: host.value, site, move: move.checked, seen: existing()?.seen, ...answer}));
       refresh();
       notify(`Added the domain ${added.host}.`, {line: line()});
     },
   });
 }
 
-function removeDialog(host, target, proxies) {
+function removeDialog(host, target, proxies, seen) {
   const asking = consent("allow_public"), line = () => dws("domain", "rm", host, asking.flags());
   openDialog(`Remove ${host}?`, {
     body: [
@@ -76,7 +80,7 @@ function removeDialog(host, target, proxies) {
     ],
     line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await asking.run(answer => remove("domains", {host, ...answer}));
+      await asking.run(answer => remove("domains", {host, seen, ...answer}));
       refresh();
       notify(`Removed the domain ${host}.`, {line: line()});
     },

@@ -8,6 +8,7 @@ import {baseName, parentOf, visible} from "../routing.js";
 import {actions, button, card, command, details, el, fill, heading, link, note, pill, sub} from "../ui.js";
 import {date, exactDate, hasHistory} from "../wording.js";
 import {deleteDialog, download, publicUrl, restoreDialog, shareDialog} from "./file_actions.js";
+import {linksCard} from "./links.js";
 import {moveDialog, renameDialog} from "./moving.js";
 import {previewOf} from "./preview.js";
 import {editButtons} from "./site_edits.js";
@@ -29,7 +30,7 @@ const deployedFile = (session, name, source, buttons) => loader(() => describeFi
   fill(buttons,
     file.is_live && mayDeploy(session, source.site) && [
       button("Delete", () => deleteFromSite([name], source)),
-      button("Rename", () => renameDialog(name, source)),
+      button("Rename", () => renameDialog(file, source)),
       editButtons(session, file, source),
     ],
     button("Download", () => download(name, source), "primary"));
@@ -43,10 +44,10 @@ function storedFile(session, name, buttons) {
     fill(buttons, file && [
       folder.may_delete_files && [
         button("Delete", () => deleteDialog([file], folder)),
-        button("Rename", () => renameDialog(name)),
-        button("Move", () => moveDialog(session, [name], parentOf(name))),
+        button("Rename", () => renameDialog(file)),
+        button("Move", () => moveDialog(session, [file], parentOf(name))),
       ],
-      button("Share", () => shareDialog(name)),
+      button("Share", () => shareDialog(file)),
       button("Download", () => download(name), "primary"),
     ]);
     const formerNames = el("div"), moves = [];
@@ -58,6 +59,7 @@ function storedFile(session, name, buttons) {
     return [
       card("Preview", null, file ? preview(file, {version: file.version}) : emptyState(absenceText(first.versions[0]))),
       file && card("Details", null, detailsOf(file), publicUrl(file), command(dws("stat", name))),
+      file && linksCard(name),
       card("Versions", !hasHistory(folder) && note("This folder keeps no history."),
         pagedTable(COLUMNS, first, loadVersions, rowsOf, "No version of this file is kept."), formerNames, command(dws("history", name))),
     ];

@@ -1,7 +1,7 @@
 // Downloading, sharing, deleting and restoring files.
 
 import {describeFile, fileUrl, get, hasKey, open, post, remove} from "../api.js";
-import {dws, shell} from "../commands.js";
+import {dws} from "../commands.js";
 import {consent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
@@ -17,7 +17,7 @@ export const LISTED_NAMES = 20;
 export const subjectOf = names => names.length === 1 ? baseName(names[0]) : `${names.length.toLocaleString("en")} items`;
 
 // `options` are parameters of POST /api/links. A link lasts a day, because resuming a download or seeking uses it again.
-export const temporaryUrl = async (name, options) => (await post("links", {name, valid_s: DAY_S, ...options})).url;
+export const temporaryUrl = async (name, options) => (await post("links", {name, valid_s: DAY_S, listed: false, ...options})).url;
 
 // A folder is downloaded as a zip file. If it has only deployed files, those are meant.
 export async function download(name, options = {}) {
@@ -96,18 +96,18 @@ async function filesLeftIn(path) {
   return (await get("folder-size", {path})).files;
 }
 
-export function shareDialog(name) {
+export function shareDialog({name, seen}) {
   const validS = select("valid", SHARE_PERIODS.map(each => [each, period(each)]), DAY_S);
-  // S3 cannot name a top-level file.
-  const line = name.lastIndexOf("/") > 0 && (() => shell("aws", "s3", "presign", `s3:/${name}`, "--expires-in", validS.value, "--endpoint-url", "S3_GATEWAY_URL"));
   openDialog(`Share ${baseName(name)}`, {
-    body: [field("The link works for", validS), note("Anyone with the link can download this file without a key or a password. If you replace the file, the link leads to the new content.")],
-    line, submit: "Create link",
+    body: [field("The link works for", validS), note("Anyone with the link can download this version of the file without a key or a password.")],
+    submit: "Create link",
     run: async () => {
-      const link = await post("links", {name, valid_s: Number(validS.value)});
+      const link = await post("links", {name, valid_s: Number(validS.value), seen});
+      refresh();
       openDialog("Your link", {body: [
         copyable("Link", location.origin + link.url),
-        note(`It expires on ${date(link.expires_at)}. It stops working earlier if the file is deleted${hasKey() ? " or your access key is revoked" : " or the console restarts"}.`),
+        note(`It expires on ${date(link.expires_at)}. It ends earlier if the file is deleted, moved or replaced, or if ${hasKey() ? "your access key is revoked" : "the console restarts"}.`),
+        note("The link cannot be shown again. You can withdraw it on the file's page."),
       ]});
     },
   });
@@ -120,7 +120,8 @@ export async function deleteDialog(items, folder) {
   for (const item of items) sizes.push(isFolder(item.name) ? await get("folder-size", {path: item.name}) : {...item, files: 1});
   const total = key => sizes.reduce((sum, each) => sum + each[key], 0), size = bytes(total("size_bytes"));
   // At the top level, each folder is a bucket with a history of its own.
-  const recovery = recoveryText(isOne && hasFolders ? sizes[0] : folder);
+  const described = isOne && hasFolders ? sizes[0] : folder, recovery = recoveryText(described);
+  const seenOf = name => ({...sizes[names.indexOf(name)].seen, ...described.seen});
   const counted = `${sizes.some(each => each.has_more) ? "more than " : ""}${files(total("files"))} (${size})`;
   const what = !isOne ? counted : hasFolders ? `${counted} in ${names[0]} and its subfolders` : `${names[0]} (${size})`;
   const line = names.length <= LISTED_NAMES && (() => dws("rm", hasFolders && "-r", names, asking.isGiven() && "--allow-public"));
@@ -139,7 +140,7 @@ export async function deleteDialog(items, folder) {
     line, submit: "Delete", isDestructive: true,
     run: async signal => {
       await asking.run(answer => workThrough("rm", names, {done, progress, signal, partOf},
-        name => isFolder(name) ? remove("folder", {path: name, ...answer}, signal) : deleteFile(name, answer)));
+        name => isFolder(name) ? remove("folder", {path: name, seen: seenOf(name), ...answer}, signal) : deleteFile(name, seenOf(name), answer, isOne)));
       refresh();
       notify(`Deleted ${isOne ? names[0] : subjectOf(names)}.`, {line: line && line()});
     },
@@ -147,12 +148,12 @@ export async function deleteDialog(items, folder) {
 }
 
 // A file that someone else has deleted in the meantime must not stop the others.
-const deleteFile = (name, answer) => open(`${fileUrl(name)}?${new URLSearchParams(answer)}`, {method: "DELETE"})
-  .catch(error => error.status === 404 || Promise.reject(error));
+const deleteFile = (name, seen, answer, isAlone) => open(`${fileUrl(name)}?${new URLSearchParams(answer)}`, {method: "DELETE", seen})
+  .catch(async error => !isAlone && [404, 412].includes(error.status) && !await describeFile(name) || Promise.reject(error));
 
 // `folder` is given if the restore replaces a current version.
 export function restoreDialog(version, folder) {
-  const asking = consent("allow_public");
+  const asking = consent("allow_public"), seen = {...version.seen, ...folder?.seen};
   const line = () => dws("undo", version.name, "--version", version.version, asking.flags());
   const restored = `the version of ${exactDate(version.modified_at)} (${bytes(version.size_bytes)})`;
   openDialog(`Restore ${baseName(version.name)}?`, {
@@ -160,7 +161,7 @@ export function restoreDialog(version, folder) {
       : `This brings ${version.name} back, in ${restored}.`), asking.box],
     line, submit: "Restore",
     run: async () => {
-      const {warnings} = await asking.run(answer => post("versions", {name: version.name, version: version.version, allow_unseen: false, ...answer}));
+      const {warnings} = await asking.run(answer => post("versions", {name: version.name, version: version.version, seen, allow_unseen: false, ...answer}));
       refresh();
       notify(`Restored ${version.name}.`, {line: line(), more: warnings});
     },

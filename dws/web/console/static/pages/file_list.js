@@ -62,7 +62,7 @@ function selectionButtons(session, items, folder, source) {
   return [
     button("Download", () => downloadSelection(folder.path, names, source), "", "the selection"),
     mayDelete(folder, source) && [
-      button("Move", () => moveDialog(session, names, folder.path, source), "", "the selection"),
+      button("Move", () => moveDialog(session, items, folder.path, source), "", "the selection"),
       button("Delete", () => askToDelete(items, folder, source), "red", "the selection"),
     ],
   ];
@@ -94,10 +94,10 @@ function row(item, view, {first: folder, source}, selection) {
     isFile && bytes(item.size_bytes), isFile && date(item.modified_at),
     actions(
       isFile && mayBePublic && button("Copy URL", () => copyPublicUrl(name, source), "quiet", `of ${label}`),
-      isFile && !source.site && button("Share", () => shareDialog(name), "quiet", label),
+      isFile && !source.site && button("Share", () => shareDialog(item), "quiet", label),
       button("Download", () => download(name, source), "quiet", label),
       mayDelete(folder, source) && [
-        button("Rename", () => renameDialog(name, source), "quiet", label),
+        button("Rename", () => renameDialog(item, source), "quiet", label),
         button("Delete", () => askToDelete([item], folder, source), "quiet red", label),
       ]),
   ];

@@ -83,7 +83,7 @@ function revokeDialog(key, session) {
   const descendants = input("descendants", {type: "checkbox"});
   const since = select("since", [[0, "at any time"], ...THEFT_AGES.map(each => [each, `in the last ${period(each)}`])], 0);
   const ageS = () => Number(since.value);
-  const query = () => ({name: key.name, since: ageS() ? Date.now() / 1000 - ageS() : null});
+  const query = () => ({name: key.name, seen: key.seen, since: ageS() ? Date.now() / 1000 - ageS() : null});
   const line = () => dws("access-key", "revoke", key.name, descendants.checked && "--descendants", ageS() && ["--since", periodArgument(ageS())]);
   let shown = null;
   const changes = loader(() => get("key-changes", query()), found => {
@@ -101,11 +101,11 @@ function revokeDialog(key, session) {
     ],
     line, submit: "Revoke", isDestructive: true,
     run: async () => {
-      const result = await remove("keys", descendants.checked ? {...query(), descendants: true} : {name: key.name});
+      const result = await remove("keys", descendants.checked ? {...query(), descendants: true} : {name: key.name, seen: key.seen});
       const names = [key.name, ...result.descendants ?? []], left = result.changes ?? shown;
       refresh();
       notify(`Revoked the ${names.length > 1 ? "keys" : "key"} ${names.join(", ")}.`, {
-        line: line(), offer: left && hasChanges(left) && button("Show what is left", () => revokeDialog(result, session)),
+        line: line(), offer: left && hasChanges(left) && button("Show what is left", () => revokeDialog({...key, ...result}, session)),
       });
     },
   });

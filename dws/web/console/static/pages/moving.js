@@ -19,15 +19,17 @@ const OPTIONS = {
 
 const slashOf = name => isFolder(name) ? "/" : "";
 
-export function renameDialog(name, source = {}) {
+export function renameDialog(item, source = {}) {
+  const {name} = item;
   const box = input("name", {required: true, value: baseName(name)});
   const typed = () => box.value.trim().replace(/\/$/, "");
-  openMoveDialog("Rename", [name], source, box, field("New name", box), () => parentOf(name) + typed() + slashOf(name));
+  openMoveDialog("Rename", [item], source, box, field("New name", box), () => parentOf(name) + typed() + slashOf(name));
   const dot = box.value.lastIndexOf(".");
   box.setSelectionRange(0, dot > 0 && !isFolder(name) ? dot : box.value.length);
 }
 
-export function moveDialog(session, names, path, source = {}) {
+export function moveDialog(session, items, path, source = {}) {
+  const names = items.map(item => item.name);
   const box = input("folder", {required: true, value: visible(path)}), picker = el("div", {class: "picker"});
   // A text field drops line breaks, so the field shows symbols for those of the chosen folder.
   let picked = path;
@@ -53,10 +55,11 @@ export function moveDialog(session, names, path, source = {}) {
   };
   browse(path);
   const body = [field("To the folder", box, "Choose a folder below, or type the name of a new one."), picker];
-  openMoveDialog("Move", names, source, box, body, name => folder() + baseName(name) + slashOf(name));
+  openMoveDialog("Move", items, source, box, body, name => folder() + baseName(name) + slashOf(name));
 }
 
-function openMoveDialog(verb, names, source, box, body, targetOf) {
+function openMoveDialog(verb, items, source, box, body, targetOf) {
+  const names = items.map(item => item.name);
   const checkedTargets = () => {
     const targets = new Map(names.map(name => [name, targetOf(name)]).filter(([name, target]) => name !== target)), first = targetOf(names[0]);
     if (!targets.size) throw new Error(`That would change nothing. Choose another ${box.name}.`);
@@ -77,7 +80,7 @@ function openMoveDialog(verb, names, source, box, body, targetOf) {
       const allowed = {allow_unseen: false, ...Object.fromEntries(options().map(each => [each, true]))};
       try {
         await workThrough("mv", [...targets.keys()], {done, progress, signal}, async name => {
-          const {warnings} = await post("moves", {source: name, target: targets.get(name), ...allowed});
+          const {warnings} = await post("moves", {source: name, target: targets.get(name), seen: items[names.indexOf(name)].seen, ...allowed});
           if (warnings) warning = ` Note that ${warnings[0]}.`;
         });
       } catch (error) {

@@ -15,8 +15,8 @@ const scopeOf = ({path, previews}) => previews ? `the previews of ${path}` : pat
 
 export function passwordsCard(path, {isSite = false, isProxy = false}) {
   const controls = actions();
-  const list = loader(() => get("passwords", {path}), ({passwords, folder, may_change: mayChange}) => {
-    fill(controls, mayChange && button("Set password", () => setDialog(path, passwords, {isSite, isProxy, isPrivate: !isProxy && !hasVisitors(folder)})));
+  const list = loader(() => get("passwords", {path}), ({passwords, folder, seen, may_change: mayChange}) => {
+    fill(controls, mayChange && button("Set password", () => setDialog(path, passwords, {seen, isSite, isProxy, isPrivate: !isProxy && !hasVisitors(folder)})));
     const row = each => [
       [text(each.previews ? `${each.path} (only previews)` : each.path), each.urls.map(url => sub(url)), declared(each)],
       text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
@@ -27,7 +27,7 @@ export function passwordsCard(path, {isSite = false, isProxy = false}) {
   return card("Passwords", controls, list, isSite && command(dws("password", "ls")));
 }
 
-function setDialog(path, passwords, {isSite, isProxy, isPrivate}) {
+function setDialog(path, passwords, {seen, isSite, isProxy, isPrivate}) {
   const user = input("user", {required: true}), previews = input("previews", {type: "checkbox"});
   const password = input("password", {type: "password", required: true, autocomplete: "new-password"});
   const isShown = input("show", {type: "checkbox", onchange: () => password.type = isShown.checked ? "text" : "password"});
@@ -45,7 +45,7 @@ function setDialog(path, passwords, {isSite, isProxy, isPrivate}) {
     ],
     line, submit: "Set password",
     run: async () => {
-      const added = await asking.run(answer => post("passwords", {...wanted(), password: password.value, ...answer}));
+      const added = await asking.run(answer => post("passwords", {...wanted(), password: password.value, seen, ...answer}));
       refresh();
       notify(`Set the password of ${added.user} for ${scopeOf(added)}.`, {line: line()});
     },
@@ -53,7 +53,7 @@ function setDialog(path, passwords, {isSite, isProxy, isPrivate}) {
 }
 
 function removeDialog(removed, passwords) {
-  const {path, user, previews} = removed, line = () => dws("password", "rm", path, user, previews && "--previews", isLast && "--allow-public");
+  const {path, user, previews, seen} = removed, line = () => dws("password", "rm", path, user, previews && "--previews", isLast && "--allow-public");
   const isLast = !passwords.some(each => each !== removed && each.path === path && each.previews === previews);
   const asking = consent("allow_public");
   openDialog(`Remove the password of ${user}?`, {
@@ -64,7 +64,7 @@ function removeDialog(removed, passwords) {
     ],
     line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await asking.run(answer => remove("passwords", {path, user, previews, allow_public: isLast, ...answer}));
+      await asking.run(answer => remove("passwords", {path, user, previews, allow_public: isLast, seen, ...answer}));
       refresh();
       notify(`Removed the password of ${user} for ${scopeOf(removed)}.`, {line: line()});
     },

@@ -29,12 +29,12 @@ export function proxyPage({session, parameters: {name}}) {
 }
 
 // Open a dialog for a change of a proxy. `parameters` and `flags` are functions of the form's current values.
-function changeDialog(title, {name}, {parameters, flags, ...dialog}) {
+function changeDialog(title, {name, seen}, {parameters, flags, ...dialog}) {
   const line = () => dws("proxy", "set", name, flags());
   openDialog(title, {
     ...dialog, line,
     run: async () => {
-      const changed = await patch("proxies", {name, ...await parameters()});
+      const changed = await patch("proxies", {name, seen, ...await parameters()});
       refresh();
       reportTrial(`Changed the proxy ${name}.`, changed, line());
     },
@@ -92,7 +92,7 @@ const domainCard = (session, {host, site, certificate, requests, sent_bytes: sen
     ["Last 31 days", `${many(requests, "request", "requests")}, ${bytes(sentBytes)} sent`],
   ]));
 
-function removeDialog({name, host, site}, proxies) {
+function removeDialog({name, host, site, seen}, proxies) {
   const line = () => dws("proxy", "rm", name), isLast = proxies.filter(each => each.host === host).length === 1;
   const asking = consent("allow_public");
   openDialog(`Remove the proxy ${name}?`, {
@@ -103,7 +103,7 @@ function removeDialog({name, host, site}, proxies) {
     ],
     line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await asking.run(answer => remove("proxies", {name, ...answer}));
+      await asking.run(answer => remove("proxies", {name, seen, ...answer}));
       navigate(hrefOf("proxies"));
       notify(`Removed the proxy ${name}.`, {line: line()});
     },

@@ -23,6 +23,8 @@ export const releasesCard = site => card("Releases", null,
 
 function row(site, release) {
   const subject = `release ${release.release}`, {state} = release;
+  // Activating a release also replaces the one that the page shows as live.
+  const replacing = {...release, seen: {...release.seen, ...site.seen}};
   return [
     [text(`#${release.release}  ${release.message}`), sub(release.preview_name), previewLink(release)],
     pill(...STATES[state]),
@@ -35,8 +37,8 @@ function row(site, release) {
         button("Changes", () => changesDialog(site.site, release.release), "quiet", `in ${subject}`),
       ],
       site.may_deploy && [
-        state === "earlier" && button("Roll back", () => rollBack(site.site, release), "quiet", `to ${subject}`),
-        state === "preview" && button("Publish", () => publish(site.site, release), "quiet", subject),
+        state === "earlier" && button("Roll back", () => rollBack(site.site, replacing), "quiet", `to ${subject}`),
+        state === "preview" && button("Publish", () => publish(site.site, replacing), "quiet", subject),
         state === "preview" && button("Remove", () => removeDialog(site.site, release), "quiet red", subject),
       ]),
   ];
@@ -47,7 +49,7 @@ const activateCommand = (site, release, options = {}) =>
   siteCommand(site, release.state === "preview" ? "release" : "rollback", site, release.release, options.old_passwords && OLD_PASSWORDS);
 
 async function activate(site, release, options) {
-  const {release: live, previous, warnings} = await patch("site", {site, release: release.release, ...options});
+  const {release: live, previous, warnings, seen} = await patch("site", {site, release: release.release, seen: release.seen, ...options});
   refresh();
   // A rollback keeps the live passwords by making a copy of the earlier release.
   const isCopy = live !== release.release, copied = isCopy ? `, with the files of release ${release.release} and the current passwords` : "";
@@ -55,7 +57,7 @@ async function activate(site, release, options) {
   notify(`Release ${live} is live${copied}.${reverse}`, {
     // The button takes the place of the notice that names the command.
     line: activateCommand(site, release, options), more: warnings.filter(each => !each.includes(OLD_PASSWORDS)),
-    offer: isCopy && button("Use the old passwords", () => oldPasswordsDialog(site, release)),
+    offer: isCopy && button("Use the old passwords", () => oldPasswordsDialog(site, {...release, seen})),
   });
 }
 
@@ -98,13 +100,13 @@ function oldPasswordsDialog(site, release) {
   });
 }
 
-function removeDialog(site, {release, files: count}) {
+function removeDialog(site, {release, seen, files: count}) {
   const line = () => siteCommand(site, "releases", site, "--remove-preview", release);
   openDialog(`Remove preview ${release}?`, {
     body: el("p", {}, `This removes the preview's address and its ${files(count)}. To get it back, you must deploy it again.`),
     line, submit: "Remove", isDestructive: true,
     run: async () => {
-      const {warnings} = await remove("previews", {site, release});
+      const {warnings} = await remove("previews", {site, release, seen});
       refresh();
       notify(`Removed preview ${release}.`, {line: line(), more: warnings});
     },

@@ -17,7 +17,7 @@ export const deleteBucketButton = ({may_delete: mayDelete, name, path}) => mayDe
   });
 }, "quiet red", `the bucket ${name}`);
 
-export const deleteSiteButton = ({may_delete: mayDelete, site}) => mayDelete && button("Delete site", async () => {
+export const deleteSiteButton = ({may_delete: mayDelete, site, seen}) => mayDelete && button("Delete site", async () => {
   const plan = await get("site-removal", {site});
   const lines = [
     ...[...plan.redirects, ...plan.domains].map(host => dws("domain", "rm", host)),
@@ -32,7 +32,7 @@ export const deleteSiteButton = ({may_delete: mayDelete, site}) => mayDelete && 
         message("warn", `The files that were uploaded to ${site} without a deploy are deleted too, because they could otherwise become public. Move them first if you need them.`),
       note("The bucket and its access keys stay.", plan.apps.length > 0 && " The prefixes of the apps stay reserved."),
     ],
-    send: () => remove("site", {site, plan: plan.plan}),
+    send: () => remove("site", {site, plan: plan.plan, seen}),
   });
 }, "red");
 

@@ -17,21 +17,21 @@ export const siteRequestsCard = (session, site) => mayRead(session, site) && req
 // `path` is any folder, but only those at the top level get a card.
 export const bucketRequestsCard = (session, path) => /^\/[^/]+\/$/.test(path) && mayRead(session, path) && requestsCard({bucket: path.slice(1, -1)});
 
-export const keyRequestsButton = ({name}) =>
-  button("Requests", () => openDialog(`Recent requests with ${name}`, {body: requestList({key: name})}), "quiet", `with ${name}`);
+export const keyRequestsButton = ({name, seen}) =>
+  button("Requests", () => openDialog(`Recent requests with ${name}`, {body: requestList({key: name}, seen)}), "quiet", `with ${name}`);
 
 // Without a filter, the list also has the warnings of the hosts' processes.
 export const requestsCard = filter => card(filter ? "Recent requests" : "Recent requests and warnings", ...requestList(filter));
 
 // Return the controls and the list.
-function requestList(filter = {}) {
+function requestList(filter = {}, seen) {
   const all = input("all", {type: "checkbox"}), content = el("div", {class: "loader"});
   const render = page => [
     warnings(page.warnings),
     el("div", {class: "requests", tabindex: "0", role: "group", "aria-label": "Requests, newest first"},
       table(COLUMNS, page.entries.map(row), `There are no recent ${all.checked ? "" : "refused or failed "}requests.`)),
   ];
-  const show = () => fill(content, loader(() => get("logs", {...filter, all: all.checked}), render),
+  const show = () => fill(content, loader(() => get("logs", {...filter, all: all.checked, seen}), render),
     command(dws("logs", all.checked && "--all", Object.entries(filter).map(([name, value]) => [`--${name}`, value]))));
   all.addEventListener("change", show);
   return [actions(checkbox("Show successful requests", all), button("Refresh", show)), show()];

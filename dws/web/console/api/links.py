@@ -1,0 +1,123 @@
+"""The API that makes, lists and withdraws links."""
+
+import secrets
+import time
+from math import ceil
+from typing import Annotated, Final
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from dws.access.principal import Action
+from dws.errors import BadRequest, NotFound, OverBound
+from dws.protocol.names import SHARE_LINKS
+from dws.tenancy.records import ROOT
+from dws.web.console.api.call import Call, Document
+from dws.web.console.api.files import Source
+from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.parameters import Parameters, version_in
+from dws.web.console.services.links import Download, Link, pack_selection
+
+BUCKET_LINKS_MAX: Final = 1000
+_SHARED_MAX_S: Final = 7 * 86_400
+_UNLISTED_MAX_S: Final = 86_400
+_UNLISTED_FOLDER_MAX_S: Final = 60
+_PAGE_ENTRIES: Final = 100
+
+
+class _NewLink(Source):
+    name: str
+    valid_s: Annotated[int, Meta(ge=1, le=_SHARED_MAX_S)]
+    version: str = ""
+    only: Annotated[list[str], Meta(min_length=1)] | None = None
+    inline: bool = False
+    listed: bool = True
+
+
+class _Listing(Parameters):
+    path: str = ROOT
+    cursor: str = ""
+
+
+class _Id(Parameters):
+    id: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")]
+
+
+async def create_link(call: Call) -> Document:
+    """Return a link to a file, or to a folder as a zip file. An unlisted one works without a write."""
+    new, principal, links = await call.body(_NewLink), call.caller.principal, call.services.links
+    is_folder = new.name.endswith("/")
+    if new.version and (is_folder or new.release):
+        raise BadRequest("`version` applies only to a stored file, not to a folder or a release")
+    if new.inline if is_folder else new.only:
+        raise BadRequest("`inline` applies only to a file, and `only` to a folder")
+    # Users must be able to download a folder that keeps changing. Such a link is not pinned, but brief.
+    is_brief = is_folder and not (new.listed or new.release)
+    max_s = _SHARED_MAX_S if new.listed else _UNLISTED_FOLDER_MAX_S if is_brief else _UNLISTED_MAX_S
+    link = Link(
+        key=principal.key.id if principal.key else "", version=version_in(new.version), site=new.site,
+        release=new.release, inline=new.inline, only=pack_selection(new.only) if new.only else "",
+        expires=ceil(min(time.time() + min(new.valid_s, max_s), principal.expires_at)),
+    )  # fmt: skip
+    pinned = await call.services.downloads.pinned(Download(new.name, link, call.caller))
+    link = link if is_brief else pinned
+    if not (is_folder or new.release):
+        await call.guarding_file(new.name)
+    if new.listed:
+        await _make_room(call, new.name)
+        link = replace(link, id=links.id_prefix(new.name) + secrets.token_hex(8))
+        await links.store(new.name, link)
+    url = links.url_for(Download(new.name, link, call.caller))
+    return {"url": url, "expires_at": link.expires, "id": link.id or None}
+
+
+async def list_links(call: Call) -> Document:
+    """Return the share links to a file, or in a folder, that the caller may withdraw."""
+    query, caller, links = call.query(_Listing), call.caller, call.services.links
+    folders = caller.folders(Action.READ, Action.DEPLOY) if query.path == ROOT else [query.path]
+    found: list[Document] = []
+    for prefix in [""] if ROOT in folders else sorted(set(map(links.id_prefix, folders))):
+        async for name, link, record in links.stored(prefix, query.cursor):
+            is_inside = name == query.path or (query.path.endswith("/") and name.startswith(query.path))
+            if not (is_inside and _may_withdraw(caller, name, link) and await _is_live(call, name, link)):
+                continue
+            if len(found) == _PAGE_ENTRIES:
+                return {"links": found, "cursor": found[-1]["id"]}
+            found.append({
+                "id": link.id, "name": name, "key": caller.config.key_name(link.key) or None,
+                "created_at": record.modified, "expires_at": link.expires,
+            })  # fmt: skip
+    return {"links": found, "cursor": None}
+
+
+async def withdraw_link(call: Call) -> Document:
+    async for name, link, record in call.services.links.stored(call.query(_Id).id):
+        if _may_withdraw(call.caller, name, link):
+            await call.client.remove([record.name])
+            return {"id": link.id, "name": name}
+    raise NotFound("there is no such link; it may have expired or been withdrawn in the meantime")
+
+
+def _may_withdraw(caller: Caller, name: str, link: Link) -> bool:
+    own = caller.principal.key
+    return bool(own and own.id == link.key) or all(caller.may(it, name) for it in (Action.WRITE, Action.LIST))
+
+
+async def _is_live(call: Call, name: str, link: Link) -> bool:
+    key, now = call.caller.config.keys.get(link.key), time.time()
+    if link.expires <= now or (link.key and (key is None or key.why_invalid(now))):
+        return False
+    is_in_bucket = link.id.startswith(call.services.links.id_prefix(name))
+    return is_in_bucket and not await call.services.downloads.has_ended(name, link)
+
+
+async def _make_room(call: Call, name: str) -> None:
+    """Raise OverBound if a bucket has too many live links. Those that have ended give way."""
+    links = call.services.links
+    stored = [it async for it in links.stored(links.id_prefix(name))]
+    if len(stored) < BUCKET_LINKS_MAX:
+        return
+    ended = [SHARE_LINKS + link.id for each, link, _ in stored if not await _is_live(call, each, link)]
+    if not ended:
+        raise OverBound(f"the bucket has too many share links (limit: {BUCKET_LINKS_MAX:,}); withdraw some")
+    await call.client.remove(ended)

@@ -1,0 +1,307 @@
+"""A change from the console applies only to what its sender has seen."""
+
+import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+import dws
+from dws.bulk.moves.rules import Move
+from dws.bulk.moves.survey import plan_move
+from dws.deploy.deploy import ClientLink, DeployLock
+from dws.deploy.store import TakeTurn
+from dws.hazards import Consent
+from dws.protocol.names import LOCKS
+from dws.web.console.api.routes import ROUTES
+from dws.web.console.requests.seen import GuardedClient, file_fact, history_fact, key_fact
+from dws.web.server.headers import HttpError
+from tests.doctor.alerts.receivers import Webhook
+from tests.doctor.bulk_records import leave_record
+from tests.support.waiting import until
+from tests.web.console.api_client import Api, deploy_body, stored
+
+#: The changing routes that need no facts, each with the precondition that it has instead.
+OTHERWISE_GUARDED = {
+    "POST buckets": "the name is free", "POST keys": "the name is free", "POST proxies": "the name is free",
+    "POST alerts": "replaces nothing", "POST upload-reviews": "changes nothing",
+    "POST deletions": "only logs", "POST certificate-retries": "only ends a backoff",
+    "DELETE buckets": "`plan`", "POST undo": "`plan`",
+    "PUT site-file": "`based_on`", "POST site-edits": "`based_on`",
+    "DELETE links": "a random id", "DELETE alerts": "a random id", "POST alert-tests": "a random id",
+}  # fmt: skip
+#: Each case yields a function that reads the facts, a colleague's change, a request, and the refusal's words.
+CASES = {}
+
+
+def case(*routes):
+    def register(function):
+        CASES.update({(route, function.__name__): function for route in routes})
+        return function
+
+    return register
+
+
+def deploy(it, content, **options):
+    return it.api.ok("POST", "deploys", deploy_body({"/index.html": content}), site=it.bucket, **options)
+
+
+def file_request(it, route):
+    name = f"{it.bucket}a"
+    it.client.put({name: b"first"})
+    first = dws.format_version(it.client.stat([name])[0].record.version)
+    it.client.put({name: b"second"})
+    return {
+        "PUT files/": {"path": name[1:], "content": b"mine"}, "DELETE files/": {"path": name[1:]},
+        "POST versions": {"name": name, "version": first}, "POST links": {"name": name, "valid_s": 60},
+        "POST moves": {"source": name, "target": f"{name}2"}, "DELETE folder": {"path": it.bucket},
+    }[route]  # fmt: skip
+
+
+@case("PUT files/", "DELETE files/", "POST versions", "POST moves", "POST links")
+def replaced_file(it, route):
+    return (
+        lambda: it.api.ok("GET", "folder", path=it.bucket)["files"][0]["seen"],
+        lambda: it.client.put({f"{it.bucket}a": b"theirs"}), file_request(it, route), "another version of",
+    )  # fmt: skip
+
+
+@case("PUT files/", "DELETE files/", "POST versions", "DELETE folder")
+def changed_history(it, route):
+    # A restore needs the versions that turning the history off would purge.
+    history_s, words = (3600, "was changed") if route == "POST versions" else (0, "was turned off")
+
+    def change():
+        it.client.set_bucket(it.bucket, history_s=history_s)
+
+    return seen_at(it, "folder", path=it.bucket), change, file_request(it, route), words
+
+
+def seen_at(it, route, **query):
+    return lambda: it.api.ok("GET", route, **query)["seen"]
+
+
+def seen_in(it, route, field, value, **query):
+    entries = route.replace("bulk-", "")
+    return lambda: next(each for each in it.api.ok("GET", route, **query)[entries] if each[field] == value)[
+        "seen"
+    ]
+
+
+@case("DELETE folder")
+def added_file(it, route):
+    request = file_request(it, route)
+    return (
+        seen_at(it, "folder-size", path=it.bucket),
+        lambda: it.client.put({f"{it.bucket}b": b""}),
+        request,
+        "added",
+    )
+
+
+@case("PATCH buckets")
+def changed_bucket(it, route):
+    def change():
+        it.client.set_bucket(it.bucket, quota_bytes=10**9)
+
+    return (
+        seen_in(it, "buckets", "name", it.name),
+        change,
+        {"name": it.bucket, "quota_bytes": 1},
+        "settings of",
+    )
+
+
+@case("DELETE keys")
+def new_key_of_the_name(it, route):
+    def change():
+        it.client.revoke_access_key(it.name)
+        it.client.create_access_key(it.name, read=[it.bucket])
+
+    it.client.create_access_key(it.name, read=[it.bucket])
+    return (
+        seen_in(it, "keys", "name", it.name),
+        change,
+        {"name": it.name, "descendants": "true"},
+        "another key",
+    )
+
+
+@case("PATCH site", "POST deploys", "DELETE site-grace", "DELETE site")
+def newer_release(it, route):
+    deploy(it, b"one")
+    request = {"site": it.bucket}
+    if route == "PATCH site":
+        request["release"] = deploy(it, b"two", preview="true")["release"]
+    elif route == "POST deploys":
+        request["content"] = deploy_body({"/index.html": b"mine"})
+    elif route == "DELETE site":
+        request["plan"] = it.api.ok("GET", "site-removal", site=it.bucket)["plan"]
+    return seen_at(it, "site", site=it.bucket), lambda: deploy(it, b"theirs"), request, "went live"
+
+
+@case("DELETE previews")
+def site_of_the_same_name(it, route):
+    def change():
+        plan = it.api.ok("GET", "site-removal", site=it.bucket)["plan"]
+        it.api.ok("DELETE", "site", site=it.bucket, plan=plan)
+        deploy(it, b"theirs", preview="true")
+
+    def seen():
+        return it.api.ok("GET", "site", site=it.bucket)["releases"][0]["seen"]
+
+    deploy(it, b"one", preview="true")
+    return seen, change, {"site": it.bucket, "release": 1}, "removed"
+
+
+@case("POST passwords", "DELETE passwords")
+def changed_password(it, route):
+    it.client.put({f"{it.bucket}a": b"a"})
+    it.client.set_password(it.bucket, "ann", "one")
+    request = {"path": it.bucket, "user": "ann", "allow_public": True}
+    request |= {"password": "mine"} if route == "POST passwords" else {}
+    seen = seen_in(it, "passwords", "user", "ann", path=it.bucket)
+    return seen, lambda: it.client.set_password(it.bucket, "ann", "theirs"), request, "passwords"
+
+
+@case("POST domains", "DELETE domains")
+def moved_domain(it, route):
+    host = f"{it.name}.test"
+    it.client.put({f"{it.bucket}{folder}/index.html": b"a" for folder in "bc"})
+    it.client.add_domain(host, to=f"{it.bucket}a")
+    request = {"host": host, "allow_public": True}
+    request |= {"site": f"{it.bucket}c/", "move": True} if route == "POST domains" else {}
+
+    def change():
+        it.client.set_domain(host, to=f"{it.bucket}b", allow_public=True)
+
+    return seen_in(it, "domains", "host", host), change, request, host
+
+
+@case("PATCH proxies", "DELETE proxies")
+def changed_proxy(it, route):
+    name = f"{it.name}.test"
+    it.client.add_proxy(name, [it.upstream])
+    request = {"name": name} | ({"timeout_s": 5} if route == "PATCH proxies" else {})
+    return seen_in(it, "proxies", "name", name), lambda: it.client.set_proxy(name, timeout_s=9), request, name
+
+
+@case("DELETE bulk-changes")
+def later_run(it, route):
+    first, later = (dws.BulkChange("rm", (it.bucket,), started_at=at) for at in (1, 2))
+    leave_record(it.client, first)
+    seen = seen_in(it, "bulk-changes", "id", first.id)
+    return seen, lambda: leave_record(it.client, later), {"id": first.id}, "started again"
+
+
+def test_every_changing_route_has_a_precondition():
+    routes = {
+        f"{method} {path.removeprefix('/api/')}" for path, methods in ROUTES.items() for method in methods
+    }
+    changing = sorted(it for it in routes if not it.startswith("GET "))
+    assert changing == sorted([*{route for route, _ in CASES}, *OTHERWISE_GUARDED])
+
+
+def send(api, route, seen, request):
+    (method, path), request = route.split(), dict(request)
+    path += request.pop("path") if path == "files/" else ""
+    sender = Api(api.url)
+    sender.headers = api.headers | {"Dws-Seen": json.dumps(seen)}
+    return sender.send(method, path, request.pop("content", None), **request)
+
+
+@pytest.fixture
+def api(cluster):
+    return Api(cluster.console, cluster.admin_key.token)
+
+
+@pytest.fixture(scope="module")
+def upstream():
+    with Webhook() as server:
+        yield server.address
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("route", "event"), CASES)
+def test_stale_change_is_refused_and_works_after_a_reload(api, client, bucket, upstream, route, event):
+    context = SimpleNamespace(api=api, client=client, bucket=bucket, name=bucket[1:-1], upstream=upstream)
+    read_facts, change, request, words = CASES[route, event](context, route)
+    seen = read_facts()
+    change()
+    files, facts = stored(client, bucket), read_facts()
+    refusal = send(api, route, seen, request)
+    assert refusal.status == 412 and words in refusal.json["error"], refusal.body
+    assert (stored(client, bucket), read_facts()) == (files, facts)
+    reply = send(api, route, facts, request)
+    assert reply.status in (200, 204), reply.body
+
+
+@pytest.mark.slow
+def test_change_that_follows_the_comparison_is_caught_at_the_commit(cluster, client, bucket, customer):
+    name, key = f"{bucket}a", customer.key.name
+    first = client.put({name: b"first"}).version
+    second = client.put({name: b"second"}).version
+
+    async def attempt():
+        async with dws.connect_async(cluster.endpoint, key=cluster.key()) as plain:
+            config = await plain.internal.config()
+            third = client.put({name: b"theirs"}).version
+            client.set_bucket(bucket, history_s=3600)
+            client.revoke_access_key(key)
+            client.create_access_key(key, read=[bucket])
+            old_file = GuardedClient(plain, [file_fact(name, second)])
+            old_history = GuardedClient(plain, [file_fact(name, third), history_fact(config, name)])
+            old_folder = GuardedClient(plain, [])
+            old_folder.newest = second
+            for change in (
+                lambda: old_file.put({name: b"mine"}),
+                lambda: old_file.remove([name]),
+                lambda: old_file.restore_version(name, first),
+                lambda: plan_move(old_file, Move(name, f"{name}2", (), Consent()), on_file=lambda *_: None),
+                lambda: old_history.remove([name]),
+                lambda: old_history.restore_version(name, first),
+                lambda: old_folder.remove([name]),
+                lambda: GuardedClient(plain, [key_fact(config, key)]).revoke_access_key(key),
+            ):
+                with pytest.raises(HttpError, match="in the meantime"):
+                    await change()
+
+    asyncio.run(attempt())
+    assert stored(client, bucket) == {"a": b"theirs"}
+    assert [it.is_valid for it in client.access_keys() if it.key.name == key] == [True]
+
+
+@pytest.mark.slow
+def test_deploy_that_waits_for_its_turn_does_not_replace_a_rollback(api, client, bucket):
+    for content in (b"one", b"two"):
+        deploy(SimpleNamespace(api=api, bucket=bucket), content)
+    request = {"site": bucket, "content": deploy_body({"/index.html": b"mine"})}
+    seen = api.ok("POST", "deploys", request["content"], site=bucket, dry_run="true")["seen"]
+    with ThreadPoolExecutor() as pool:
+        with DeployLock(ClientLink(client, bucket[:-1]), print).held(TakeTurn("0" * 32, "colleague")):
+            reply = pool.submit(send, api, "POST deploys", seen, request)
+            until(lambda: client.stat([bucket[:-1] + LOCKS[1]])[0], "the deploy waits")
+            dws.Site(client, bucket).rollback()
+        assert reply.result().json == {"error": f"release 1 of {bucket} went live in the meantime"}
+    assert dws.Site(client, bucket).state().shown == 1
+
+
+@pytest.mark.slow
+def test_new_key_does_not_inherit_the_requests_of_its_name(cluster, api, client, bucket, customer):
+    def paths():
+        return [it["path"] for it in api.ok("GET", "logs", key=name)["entries"]]
+
+    name = customer.key.name
+    Api(cluster.console, customer.token).send("GET", "keys")
+    until(paths, "the refusal is logged")
+    seen = seen_in(SimpleNamespace(api=api), "keys", "name", name)()
+    client.revoke_access_key(name)
+    Api(cluster.console, client.create_access_key(name, read=[bucket]).token).send("GET", "audit")
+    assert until(paths, "the refusal is logged") == ["/api/audit"]
+    assert send(api, "GET logs", seen, {"key": name}).status == 412
+
+
+@pytest.mark.slow
+def test_malformed_facts_are_an_error(api):
+    assert send(api, "GET session", ["file"], {}).status == 400
