@@ -15,16 +15,25 @@ from selenium.webdriver.support.select import Select
 
 from dws.cli.program import program
 from tests.support import waiting
+from tests.web.sites.protocols import HTTP1, HTTP2
 
 #: Each poll costs CPU time in three processes of the browser.
 until = partial(waiting.until, every_s=0.05)
 in_both_roles = pytest.mark.parametrize("signed_in", ["admin", "customer"], indirect=True)
+also_over_https = pytest.mark.parametrize(
+    "cluster", [HTTP1, pytest.param(HTTP2, marks=pytest.mark.release, id="https")], indirect=True
+)
 
 _FIND = """
 const [selector, label] = arguments, scope = [...document.querySelectorAll("dialog[open]")].pop() ?? document;
 return [...scope.querySelectorAll(selector)].find(
     node => node.checkVisibility() && (node.ariaLabel ?? node.textContent) === label);
 """
+_WIDTH = """
+const overflows = [...document.querySelectorAll("dialog[open]")].map(it => it.scrollWidth - it.clientWidth);
+return document.documentElement.scrollWidth + Math.max(0, ...overflows);
+"""
+_FONT_PX, _LARGE_FONT_PX = 16, 28
 
 
 class Console:
@@ -167,15 +176,27 @@ class Console:
         until(lambda: path.exists() and path.stat().st_size, f"{name} is downloaded")
         return path
 
-    def photograph(self, name, widths=(390, 1280), schemes=("light",)):
-        """Check that the page fits a phone and a desktop. Save screenshots if DWS_SCREENSHOTS is set."""
-        for width, scheme in product(widths, schemes):
-            self.window(width, scheme)
-            assert self.script("return document.documentElement.scrollWidth") <= width, name
-            if directory := os.environ.get("DWS_SCREENSHOTS"):
-                self.window(width, scheme, max(700, self.script("return document.body.scrollHeight")))
-                assert self.driver.save_screenshot(f"{directory}/{name}-{width}-{scheme}.png")
-        self.window(1280)
+    def photograph(self, name, widths=(390, 700, 1280), schemes=("light",)):
+        """Check that the page fits some windows, and the first with large text too.
+
+        Save screenshots if DWS_SCREENSHOTS is set.
+        """
+        try:
+            for width, scheme in product(widths, schemes):
+                self._check_fit(f"{name}-{width}-{scheme}", width, scheme)
+            self.devtools("Page.setFontSizes", fontSizes={"standard": _LARGE_FONT_PX})
+            self._check_fit(f"{name}-{widths[0]}-large", widths[0], schemes[0])
+        finally:
+            self.devtools("Page.setFontSizes", fontSizes={"standard": _FONT_PX})
+            self.window(1280)
+
+    def _check_fit(self, name, width, scheme):
+        self.window(width, scheme)
+        page_width = self.script(_WIDTH)
+        if directory := os.environ.get("DWS_SCREENSHOTS"):
+            self.window(width, scheme, max(700, self.script("return document.body.scrollHeight")))
+            assert self.driver.save_screenshot(f"{directory}/{name}.png")
+        assert page_width <= width, name
 
     def errors(self):
         """Return the browser's errors since the last call, except for responses with an error status."""

@@ -7,14 +7,20 @@ import pytest
 from tests.support.chromium import start
 from tests.support.launcher.launch import launch, shared
 from tests.web.console.browser import Console
+from tests.web.sites.protocols import HTTP1, flags_for
 
 _numbers = count(1)
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory, uses_tunnel):
-    """Return a host for one module, because an administrator's pages list what all earlier tests left."""
-    with launch(tmp_path_factory.mktemp("console"), uses_tunnel=uses_tunnel) as running:
+def cluster(request, tmp_path_factory, uses_tunnel):
+    """Return a host for one module, because an administrator's pages list what all earlier tests left.
+
+    For tests that are marked `also_over_https`, there is a second cluster with TLS and two hosts.
+    """
+    directory, protocol = tmp_path_factory.mktemp("console"), getattr(request, "param", HTTP1)
+    options = {"uses_tunnel": uses_tunnel} if protocol == HTTP1 else {"hosts": 2}
+    with launch(directory, *flags_for(protocol, directory), **options) as running:
         running.admin_key = running.admin.create_access_key("admin", admin=True)
         running.admin.create_bucket("rival")
         running.admin.put({"/rival/plans.txt": b"secret plans"})
@@ -24,7 +30,8 @@ def cluster(tmp_path_factory, uses_tunnel):
 
 @pytest.fixture(scope="module")
 def driver(request):
-    return shared(request, lambda profile: start(profile, {"browser": "ALL"}))
+    flags = ["--ignore-certificate-errors"]  # The tests' certificates are self-signed.
+    return shared(request, lambda profile: start(profile, {"browser": "ALL"}, flags))
 
 
 @pytest.fixture
