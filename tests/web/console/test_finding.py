@@ -10,7 +10,6 @@ from dws.backup.schedule.control import end_schedule, store_schedule
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.tenancy.orders import Order
-from dws.tenancy.records.backup_results import SCHEDULED_RESULTS_PAGE
 from dws.tenancy.records.backup_schedule import DEFAULT_SCHEDULE
 from tests.web.console.api_client import Api, stored, tree
 from tests.web.console.browser import also_over_https, until
@@ -248,19 +247,12 @@ def test_admin_sees_a_failed_certificate_and_an_overdue_backup(
     order = Order(host, "account", True, error_kind="dns", error="no such record", retry_at=4e9)
     client.put({order.page: b""}, extras={order.page: order.extra})
     old = {"target": str(tmp_path), "set_at": time.time() - 3 * 86_400, "cluster": client.status().cluster}
+    # Without a backup key, the schedule never runs.
     store_schedule(client, replace(DEFAULT_SCHEDULE, **old), b"")
     request.addfinalizer(lambda: end_schedule(client))
-
-    def shows_overdue_backup():
-        # The schedule has no credentials, so its runs fail. Without their results, it seems never to have run.
-        client.remove([SCHEDULED_RESULTS_PAGE])
-        console.go("cluster")
-        return f"the backup to {tmp_path} is overdue by" in console.text
-
     console.sign_in(cluster.admin_key)
-    until(lambda: client.stat([SCHEDULED_RESULTS_PAGE])[0], "the first run has failed")
-    until(shows_overdue_backup, "the backup is overdue")
-    console.sees(host, "no such record")
+    console.go("cluster")
+    console.sees(f"the backup to {tmp_path} is overdue by", host, "no such record")
     console.photograph("overdue-backup")
     console.go("sites")
     console.sees("certificate failed", f"{host}: no such record")
