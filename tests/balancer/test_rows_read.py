@@ -61,6 +61,17 @@ def test_list_of_top_level_folders_reads_no_delete_markers_and_no_history_of_fil
     assert rows.reads < REPLY_ROWS_MAX
 
 
+def test_list_of_removed_pages_reads_no_page_without_a_history():
+    old = Revision(1, until=1.0)
+    kept = [StoredRevision(name, old, record(name, 1)) for name in ("/b/removed", "/b/replaced")]
+    current = [record(name, 2) for name in ("/b/replaced", *(f"/b/{number}" for number in range(500)))]
+    rows = WatchedRows(Catalog([*kept, *current]))
+    request = Versions("/b/", View.ALL, LIMIT, only_removed=True)
+    reply = Listings(rows.open()).asked_versions(1, request, 0.0, 0.0)[0].message
+    assert [it.name for it in reply.versions] == ["/b/removed"] and not reply.more
+    assert rows.reads < REPLY_ROWS_MAX
+
+
 class LongHistory(BucketDesk):
     """A page with `count` noncurrent versions of the age `age_s`. A short history is on a slow disk."""
 
