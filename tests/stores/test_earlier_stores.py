@@ -1,5 +1,6 @@
 """What an earlier release has stored opens, whole; what a later one has stored is refused by name."""
 
+import asyncio
 import re
 from contextlib import closing
 from itertools import count
@@ -17,6 +18,7 @@ from dws.catalog.disk import catalog_file
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.replay import replayed
 from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
+from dws.client.download import Page
 from dws.errors import Refused
 from dws.host.directory import HostDirectory, load_saved_settings
 from dws.host.disks import listed_paths, listed_ports
@@ -24,10 +26,12 @@ from dws.protocol.messages import Record
 from dws.protocol.names import BACKUP_PREFIX, CONFIG_PREFIX, RESERVED_PREFIX, epoch_of
 from dws.stores.interface import GOOD, Part, StoredRevision
 from dws.stores.pages import page_tables
+from dws.stores.pages.block_checksums import load_checksums
 from dws.stores.pages.consistency_check import look, walk
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.tenancy.records import record_kind
 from dws.tenancy.records.kind import KINDS
+from dws.web.base.transfers.local_files import LocalFiles, LocalPage
 from tests.stores.earlier_stores import (
     ADDED,
     ARCHIVES,
@@ -173,6 +177,24 @@ def test_fragmented_page_of_an_earlier_release_is_readable(tmp_path: Path) -> No
     name, version, data = FRAGMENTED
     with closing(LmdbPageStore(tmp_path / "web-1", quota_bytes=QUOTA)) as store:
         assert store.get(name, version) == data and store.check([Part(name, version, 0, 2)]) == [GOOD]
+
+
+def test_large_page_of_an_earlier_release_gets_block_checksums_on_its_first_read(tmp_path: Path) -> None:
+    async def read() -> bytes:
+        found = b""
+        with closing(LocalFiles({1: directory}.get)) as files, closing(LocalPage(files)) as local:
+            while len(found) < len(data):
+                found += (await local.next(page, b"", len(found), len(data), len(data))).read(len(data))
+        return found
+
+    unpack(WITH_FRAGMENTS, tmp_path)
+    directory, (name, version, data) = tmp_path / "web-1", FRAGMENTED
+    with closing(LmdbPageStore(directory, quota_bytes=QUOTA)) as store:
+        record = store.record(name, version)
+    page = Page(name, version, record.size, record.digest, record.list_digest, [1])
+    assert not load_checksums(directory, page.digest, 0)
+    assert asyncio.run(read()) == data and load_checksums(directory, page.digest, 0)
+    assert asyncio.run(read()) == data
 
 
 @pytest.mark.parametrize("name", ["from-2", "from-3"])

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from dws import __version__
 from dws.errors import ConfigError, DwsError, Refused
+from dws.protocol.limits import MIB
 from patterns.zeromq.portable import lock_file, read_at
 
 if TYPE_CHECKING:
@@ -23,6 +24,9 @@ STORE_NAME: Final = "store.mdb"
 SEGMENTS_NAME: Final = "segments"
 ASIDE_NAME: Final = "aside"
 RESERVE_NAME: Final = "reserve"
+#: Disk space that is always left free. LMDB reports a write that a full disk interrupts like a disk failure,
+#: and deleting pages to free space requires writes too.
+DISK_RESERVE_BYTES: Final = 64 * MIB
 OUT_OF_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 #: The size of LMDB's lock file for 126 readers.
 _LMDB_LOCK_BYTES: Final = 8192

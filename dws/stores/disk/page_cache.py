@@ -29,13 +29,13 @@ _libc.mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p)
 _libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
 
 
-def open_without_read_ahead(path: Path) -> int:
+def open_without_read_ahead(path: Path, flags: int = os.O_RDONLY) -> int:
     """Open a file so that a read loads only its own range, and return the descriptor.
 
     The kernel's read-ahead would load the neighbours of a small page, and more of the large pages of hundreds
     of slow clients than a small host can cache.
     """
-    descriptor = os.open(path, os.O_RDONLY)
+    descriptor = os.open(path, flags, 0o644)
     try:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
     except OSError:
@@ -46,19 +46,24 @@ def open_without_read_ahead(path: Path) -> int:
 
 def read_cached(descriptor: int, offset: int, size: int) -> bytes | None:
     """Return a range of a file, or None if a part of it is cold or missing. A miss may begin to load it."""
+    buffer = bytearray(size)
+    return bytes(buffer) if read_cached_into(descriptor, offset, buffer) else None
+
+
+def read_cached_into(descriptor: int, offset: int, buffer: bytearray | memoryview) -> bool:
+    """Fill a buffer like `read_cached`. Return False if a part of the range is cold or missing."""
+    size = len(buffer)
     if _NOWAIT:
-        buffer = bytearray(size)
         try:
-            return bytes(buffer) if os.preadv(descriptor, [buffer], offset, _NOWAIT) == size else None
+            return os.preadv(descriptor, [buffer], offset, _NOWAIT) == size
         except BlockingIOError:
-            return None
+            return False
         except OSError as error:
             # Some file systems, such as tmpfs and ZFS, do not support the flag.
             if error.errno != errno.EOPNOTSUPP:
                 raise
-    if cold_ranges(descriptor, offset, offset + size):
-        return None
-    return data if len(data := os.pread(descriptor, size, offset)) == size else None
+    is_cold = cold_ranges(descriptor, offset, offset + size)
+    return not is_cold and os.preadv(descriptor, [buffer], offset) == size
 
 
 def cold_ranges(descriptor: int, start: int, end: int) -> list[tuple[int, int]]:

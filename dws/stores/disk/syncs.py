@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from dws.protocol.limits import MIB
 from dws.runtime.files.store_directory import sync_file, sync_open_directory
@@ -25,7 +25,7 @@ class Syncs:
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(SYNCS_MAX, "dws-sync")
-        self._running: deque[tuple[Future[None], int]] = deque()
+        self._running: deque[tuple[Future[Any], int]] = deque()
         self._unsynced_bytes = 0
 
     def begin_file(self, descriptor: int, path: Path, unsynced_bytes: int, *, evicts: bool = False) -> None:
@@ -45,6 +45,11 @@ class Syncs:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         job = self._threads.submit(_sync_and_close, descriptor, path, sync_open_directory)
         self._running.append((job, 0))
+
+    def begin(self, work: Callable[[], object]) -> None:
+        """Begin other work that may wait for the disk, so that it adds no delay to the syncs."""
+        self._make_room(0)
+        self._running.append((self._threads.submit(work), 0))
 
     def wait(self) -> None:
         """Return when all syncs have succeeded. The kernel reports a write error to only one of a file's

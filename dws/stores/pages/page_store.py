@@ -28,6 +28,7 @@ from dws.protocol.messages import Span
 from dws.protocol.names import MASK_64, MULTIPART_PARTS, record_hash
 from dws.runtime.files.store_directory import (
     CATALOG_NAME,
+    DISK_RESERVE_BYTES,
     RESERVE_NAME,
     SEGMENTS_NAME,
     STORE_NAME,
@@ -80,9 +81,6 @@ from dws.stores.shrinking import Shrinker
 
 _log = logging.getLogger("dws.store")
 
-#: Disk space that is always left free. LMDB reports a write that a full disk interrupts like a disk failure,
-#: and deleting pages to free space requires writes too.
-DISK_RESERVE_BYTES: Final = 64 * MIB
 #: The index is checkpointed after this many pending page updates, or after this long. That limits the replay
 #: after a crash, and the delay until other processes see a commit.
 _PENDING_MAX: Final = 10_000
@@ -579,6 +577,7 @@ class LmdbPageStore(PageReader):
             if not shared or shared < len(op.data):
                 rest = memoryview(op.data)[shared:]
                 self._staged.write(op.handle, op.offset + shared, rest, op.is_background)
+            self._staged.add_checksums(op.handle, op.offset, op.data)
         except Gap as gap:
             return OpResult(code="bad-request", text=str(gap))
         except (OSError, lmdb.Error) as error:

@@ -313,7 +313,7 @@ class PageTransaction:
             data: bytes | memoryview = b""
             if record.size > INLINE_MAX_BYTES:
                 self._entry.lists.append(blob.digest_list)
-                self._add_file(key, blob.staged)
+                self._add_file(key, blob.staged, record.digest)
             else:
                 data = self._parts.staged.read(blob.staged) if blob.data is None else blob.data
             self._edits.add(key, record, encode(record), self._draft.add(data), blob.digest_list)
@@ -323,9 +323,10 @@ class PageTransaction:
                     data = self._parts.files.read(key, 0, record.size)
                 self._edits.keep_second_copy(key, record, data)
 
-    def _add_file(self, key: bytes, handle: int) -> None:
+    def _add_file(self, key: bytes, handle: int, digest: bytes) -> None:
         staged = self._parts.staged
         staged.sync(handle)
+        staged.save_checksums(handle, digest)
         self._parts.files.add(key, staged.path(handle))
         self._added[key] = handle
 

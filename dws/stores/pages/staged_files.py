@@ -10,12 +10,14 @@ written to.
 import ctypes
 import os
 from collections import OrderedDict
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
 from dws.runtime.files.store_directory import make_directory
 from dws.stores.disk.syncs import Syncs
+from dws.stores.pages.block_checksums import BlockChecksums, save_checksums
 from dws.stores.pages.page_layout import FileSlice, delete, fragment_name
 from dws.stores.shared_parts import SharedParts
 
@@ -47,8 +49,6 @@ class Gap(Exception):
 class _Staged:
     """A staged page. Only its last file can grow or be open."""
 
-    __slots__ = ("descriptor", "is_background", "last", "last_start", "origin", "path", "size", "unsynced")
-
     def __init__(self, path: Path) -> None:
         self.path = path
         self.size = 0
@@ -58,6 +58,7 @@ class _Staged:
         self.unsynced = 0
         self.descriptor = -1
         self.is_background = False
+        self.checksums = BlockChecksums()
 
     def open(self) -> None:
         if self.descriptor < 0 and self.last is not None:
@@ -140,6 +141,21 @@ class StagedFiles:
         staged.size += source.size
         self.bytes += source.size
         return True
+
+    def add_checksums(self, handle: int, offset: int, data: bytes | memoryview) -> None:
+        """Account for bytes that were written or linked. A page gets checksums if all arrive in order."""
+        staged = self._files[handle]
+        if offset == staged.checksums.size:
+            staged.checksums.add(data)
+        else:
+            staged.checksums = BlockChecksums()
+
+    def save_checksums(self, handle: int, digest: bytes) -> None:
+        """Begin to save the checksums of a page that was verified against `digest`, beside its syncs."""
+        staged = self._files[handle]
+        if staged.checksums.size == staged.size:
+            checksums = staged.checksums.by_chunk()
+            self.syncs.begin(partial(save_checksums, self.directory.parent, digest, checksums))
 
     def read(self, handle: int) -> bytes:
         """Return the whole content of a small staged page, which has no fragments."""

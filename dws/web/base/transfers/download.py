@@ -43,6 +43,7 @@ class Download:
         return self
 
     def __exit__(self, *exc: object) -> None:
+        self._unsent = None
         self._release_chunk()
         self._local.close()
 

@@ -3,33 +3,38 @@
 A page's files never change, and their paths follow from its name and version, so this needs no index and no
 lock. After any problem the caller asks the web server instead, which also gets a corrupt page repaired.
 
-The event loop sends bytes only shortly after a thread has read them into the kernel's cache. So it does not
-wait for a disk, and a download fails over if a disk stalls.
+The event loop verifies bytes by their block checksums just before it sends them, and reads only what the
+kernel's cache holds. Threads open the files, load cold bytes and compute missing checksums. So the loop does
+not wait for a disk, and a download fails over if a disk stalls.
 """
 
 import asyncio
+import mmap
 import os
-import threading
 import time
+import weakref
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from blake3 import blake3
 
 from dws.client.download import Page
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB, MIB
 from dws.protocol.page_reading import chunk_digest
-from dws.stores.disk.page_cache import begin_loading, cold_ranges, open_without_read_ahead, wait_until_loaded
+from dws.stores.disk import page_cache
+from dws.stores.pages.block_checksums import BLOCK_BYTES, BlockChecksums, load_checksums, save_checksums
 from dws.stores.pages.page_files import page_path
-from dws.stores.pages.page_layout import FileSlice, slices_of
+from dws.stores.pages.page_layout import range_of_fragment, slices_of
 from dws.stores.pages.page_tables import record_key
 from dws.tenancy.history import folder_of
 from dws.web.base.transfers.fair_threads import BUSY, WAIT_S
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.writer import ContentRange
+
+_Result = TypeVar("_Result")
 
 _THREADS: Final = 16
 _TIMEOUT_S: Final = 1.0
@@ -39,13 +44,18 @@ _ONLY_COPY_TIMEOUT_S: Final = 10.0
 _CACHED_S: Final = 1.0
 #: After a timeout, reads go through the web servers for this long, because those can fail over.
 _PAUSE_S: Final = 30.0
-#: A page up to this size can be verified as a whole, which needs no list of chunk digests from a web server.
+#: A page up to this size is verified before its response begins, and needs no list of chunk digests.
 _WHOLE_MAX_BYTES: Final = 8 * MIB
-#: The bytes that are read and hashed at a time. They fit the processor's cache.
-_BLOCK_BYTES: Final = 256 * KIB
-#: How long, and for how many ranges, a verification is remembered. A popular page is then hashed rarely.
+#: The bytes that are read and verified at a time. They fit the processor's cache.
+_PIECE_BYTES: Final = 256 * KIB
+#: How long, and for how many ranges, a verification is remembered. A popular page is then verified rarely.
 _VERIFIED_S: Final = 10.0
 _VERIFIED_MAX: Final = 4_096
+#: How long, and for how many pages, files stay open. A popular page then needs no thread.
+_OPEN_S: Final = 1.0
+_OPEN_MAX: Final = 32
+#: Loaded bytes may be evicted at once, so only the last attempt suspects their checksums.
+_LOADS_MAX: Final = 3
 
 
 class LocalCopy(NamedTuple):
@@ -57,43 +67,68 @@ class LocalCopy(NamedTuple):
 
 
 class _OpenFile:
-    """A file of a page, as a `Content`."""
+    """The file with a page's bytes from `start` to `end`, as a `Content` that takes offsets in the page.
 
-    def __init__(self, path: Path) -> None:
-        self.file = open(open_without_read_ahead(path), "rb", buffering=0)  # noqa: SIM115
+    Downloads and threads share it, so it is closed with its last reference.
+    """
 
-    def stamp(self) -> tuple[int, int, int]:
-        status = os.fstat(self.file.fileno())
-        return status.st_dev, status.st_ino, status.st_ctime_ns
+    def __init__(self, path: Path, page: Page) -> None:
+        self.start, self.end = range_of_fragment(path.name) or (0, page.size)
+        self.descriptor = page_cache.open_without_read_ahead(path)
+        weakref.finalize(self, os.close, self.descriptor)
 
     def send(self, socket: int, start: int, end: int) -> int:
-        return os.sendfile(socket, self.file.fileno(), start, end - start)
+        return os.sendfile(socket, self.descriptor, start - self.start, end - start)
 
     def read(self, start: int, end: int) -> bytes:
-        return os.pread(self.file.fileno(), end - start, start)
+        return os.pread(self.descriptor, end - start, start - self.start)
 
 
-_Slices = list[tuple[_OpenFile, int, int]]
-#: Byte ranges of a page, as (start, end, digest).
-_Checks = list[tuple[int, int, bytes]]
+class _Window(NamedTuple):
+    """The open files and the checksums, by chunk, of a contiguous part of a page."""
+
+    files: list[_OpenFile]
+    checksums: dict[int, bytes]
+
+    def has_files(self, start: int, end: int) -> bool:
+        return bool(self.files) and self.files[0].start <= start and end <= self.files[-1].end
+
+    def has_checksums(self, start: int, end: int) -> bool:
+        return all(chunk in self.checksums for chunk in _chunks(start, end))
+
+    def slices(self, start: int, end: int) -> list[tuple[int, int, int]]:
+        """Return the (descriptor, start, end) of the files' parts that hold a range of the page."""
+        return [
+            (each.descriptor, max(start, each.start) - each.start, min(end, each.end) - each.start)
+            for each in self.files
+            if each.start < end and start < each.end
+        ]
+
+
+_CLOSED: Final = _Window([], {})
 
 
 class LocalFiles:
-    """The threads that verify this host's files, and their recent results.
+    """The threads that read this host's files, and their recent results. Event loop thread only.
 
     `data_directory` takes the number of a web server, and returns None unless that server is on this host.
     """
 
     def __init__(self, data_directory: Callable[[int], Path | None]) -> None:
+        self.windows: dict[tuple[str, int], _Window] = {}  # by name and version
         self._data_directory = data_directory
-        self._blocks = threading.local()
+        self._piece = memoryview(mmap.mmap(-1, _PIECE_BYTES, mmap.MAP_PRIVATE))  # no memory until used
         # Time in a crowd's queue must not count towards the timeout.
         self._turns = SharedBudget(_THREADS, BUSY)
-        self._threads = ThreadPoolExecutor(self._turns.amount_with_reserve, "dws-read", self._allocate_block)
+        self._threads = ThreadPoolExecutor(self._turns.amount_with_reserve, "dws-read")
         self._verified_until: dict[tuple[object, ...], float] = {}
         self._paused_until = 0.0
+        self._closing: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
+        if self._closing is not None:
+            self._closing.cancel()
+        self.windows.clear()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def path_of(self, page: Page) -> Path | None:
@@ -103,50 +138,48 @@ class LocalFiles:
             return None
         return page_path(data, record_key(page.name, page.version))
 
-    async def run(
-        self, work: Callable[[], _Slices], timeout_s: float, on_start: Callable[[Future[_Slices]], None],
-        owner: str = "",
-    ) -> _Slices | None:  # fmt: skip
-        """Return the result of `work` from a thread: nothing if the disk fails, and None if it is stalled."""
+    async def run(self, work: Callable[[], _Result], timeout_s: float, owner: str) -> _Result | None:
+        """Return the result of `work` from a thread, or None if the disk fails. Raises TimeoutError."""
         with Claim(self._turns, 0, owner) as turn:
             await turn.wait_for(1, WAIT_S)
-            if time.monotonic() < self._paused_until:
-                return None
-            on_start(job := self._threads.submit(_unless_unreadable, work))
-            await asyncio.wait([asyncio.wrap_future(job)], timeout=timeout_s)
-            if job.done():
-                return job.result()
-            self._paused_until = time.monotonic() + _PAUSE_S
-            return None
+            if time.monotonic() >= self._paused_until:
+                job = self._threads.submit(_unless_unreadable, work)
+                await asyncio.wait([asyncio.wrap_future(job)], timeout=timeout_s)
+                if job.done():
+                    return job.result()
+                self._paused_until = time.monotonic() + _PAUSE_S
+        raise TimeoutError
 
-    def load(self, slices: _Slices) -> _Slices:
-        """Read the slices into the kernel's cache, and return them. Call it in a thread. Raises OSError."""
-        for each, start, end in slices:
-            for cold in (ranges := cold_ranges(each.file.fileno(), start, end)):
-                begin_loading(each.file.fileno(), *cold)
-            for cold in ranges:
-                wait_until_loaded(each.file.fileno(), *cold)
-        return slices
+    def keep_open(self, page: Page, window: _Window) -> None:
+        is_first = not self.windows
+        if len(self.windows) < _OPEN_MAX:
+            self.windows[page.name, page.version] = window
+        if is_first:
+            # In a thread, because closing a deleted file waits until its space is freed.
+            loop = asyncio.get_running_loop()
+            self._closing = loop.call_later(_OPEN_S, self._threads.submit, self.windows.clear)
 
-    def is_intact(self, slices: _Slices, digest: bytes) -> bool:
-        """Return True if the slices together have this digest. Call it in a thread. Raises OSError."""
-        key = (digest, *[(each.stamp(), start) for each, start, _ in slices])
-        if time.monotonic() < self._verified_until.get(key, 0.0):
-            return True
-        hashed, block = blake3(), self._blocks.block
-        for each, start, end in slices:
-            begin_loading(each.file.fileno(), start, end)
-            for offset in range(start, end, _BLOCK_BYTES):
-                hashed.update(block[: os.preadv(each.file.fileno(), [block[: end - offset]], offset)])
-        if hashed.digest() != digest:
+    def is_ready(self, page: Page, window: _Window, start: int, end: int) -> bool:
+        """Return True if a range of whole blocks is in the kernel's cache and intact. Raises OSError."""
+        if not (window.has_files(start, end) and window.has_checksums(start, end)):
+            return False
+        slices, now = window.slices(start, end), time.monotonic()
+        statuses = (os.fstat(descriptor) for descriptor, _, _ in slices)
+        key = (page.digest, start, end, *[(each.st_dev, each.st_ino, each.st_ctime_ns) for each in statuses])
+        if now < self._verified_until.get(key, 0.0):
+            return not any(page_cache.cold_ranges(*each) for each in slices)
+        found = BlockChecksums()
+        for descriptor, first, last in slices:
+            for offset in range(first, last, _PIECE_BYTES):
+                if not page_cache.read_cached_into(descriptor, offset, piece := self._piece[: last - offset]):
+                    return False
+                found.add(piece)
+        if not found.matches(window.checksums, start):
             return False
         if len(self._verified_until) >= _VERIFIED_MAX:
             self._verified_until.clear()
-        self._verified_until[key] = time.monotonic() + _VERIFIED_S
+        self._verified_until[key] = now + _VERIFIED_S
         return True
-
-    def _allocate_block(self) -> None:
-        self._blocks.block = memoryview(bytearray(_BLOCK_BYTES))
 
 
 class LocalPage:
@@ -156,86 +189,111 @@ class LocalPage:
         self._files = files
         self._copy = copy
         self._path = copy.path if copy else None
-        self._open: dict[Path, _OpenFile] = {}
-        self._job: Future[_Slices] | None = None
-        self._verified: _Slices = []
-        self._cached_until = 0.0
+        self._window = _CLOSED
+        self._verified_end, self._cached_until = 0, 0.0
         self._has_failed = False
 
     async def next(
         self, page: Page, digests: bytes, start: int, end: int, max_bytes: int
     ) -> ContentRange | None:
-        """Return up to `max_bytes` of verified content, or None if this host cannot supply it.
+        """Return about `max_bytes` of verified content, or None if this host cannot supply it.
 
-        `start` must be where the previous result ended, and that result becomes invalid. `digests` are
-        those of the page's chunks, if they are known.
+        `start` must be where the previous result ended. `digests` are those of the page's chunks, if they
+        are known.
         """
-        path = self._path = self._path or self._files.path_of(page)
-        if path is None or self._has_failed:
-            return None
-        digests = self._copy.digests if self._copy else digests
-        if not self._verified and (checks := _checks(page, digests, start, end, max_bytes)):
-            self._verified = await self._run(page, partial(self._verify, path, checks, start, end))
-            self._cached_until = time.monotonic() + _CACHED_S
-        if not self._verified:
-            return None
-        file, first, last = self._verified.pop(0)
-        if last - first > max_bytes:
-            self._verified.insert(0, (file, first + max_bytes, last))
-            last = first + max_bytes
-        is_cached = time.monotonic() < self._cached_until
-        if is_cached or await self._run(page, partial(self._files.load, [(file, first, last)])):
-            return ContentRange(file, first, last)
-        return None
+        step_end = min(end, _block_end(start + max_bytes))
+        if step_end > self._verified_end or time.monotonic() >= self._cached_until:
+            last = end if not start and end <= _WHOLE_MAX_BYTES else step_end
+            first, last = start - start % BLOCK_BYTES, min(page.size, _block_end(last))
+            self._verified_end = 0
+            if self._has_failed or not await self._verify(page, digests, first, last):
+                return None
+            self._verified_end, self._cached_until = last, time.monotonic() + _CACHED_S
+        file = next(each for each in self._window.files if start < each.end)
+        return ContentRange(file, start, min(step_end, file.end))
 
     def close(self) -> None:
-        if self._job is not None:
-            # After a timeout, a thread may still be using the files.
-            job, self._job = self._job, None
-            job.add_done_callback(lambda _: self._close_all_but(None))
+        self._window = _CLOSED
 
-    async def _run(self, page: Page, work: Callable[[], _Slices]) -> _Slices:
+    async def _verify(self, page: Page, digests: bytes, start: int, end: int) -> bool:
+        if self._window is _CLOSED:
+            self._window = self._files.windows.get((page.name, page.version), _CLOSED)
+        loads = 0
+        while not _unless_unreadable(partial(self._files.is_ready, page, self._window, start, end)):
+            loads += 1
+            self._has_failed = loads > _LOADS_MAX
+            if self._has_failed or not await self._load(page, digests, start, end, loads == _LOADS_MAX):
+                return False
+        return True
+
+    async def _load(self, page: Page, digests: bytes, start: int, end: int, is_doubted: bool) -> bool:
+        """Move the window to a range. Return False if the web server has to be asked for that range."""
+        path = self._path = self._path or self._files.path_of(page)
+        if path is None:
+            return False
+        digests = self._copy.digests if self._copy else digests
         timeout_s = _TIMEOUT_S if len(page.holders) > 1 else _ONLY_COPY_TIMEOUT_S
-        slices = await self._files.run(work, timeout_s, self._on_start, folder_of(page.name))
-        self._has_failed = not slices
-        if slices == [] and self._copy is not None:
-            self._copy.report_damage()
-        return slices or []
-
-    def _on_start(self, job: Future[_Slices]) -> None:
-        self._job = job
-
-    def _verify(self, path: Path, checks: _Checks, start: int, end: int) -> _Slices:
-        self._close_all_but(path)
-        for first, last, digest in checks:
-            if not self._files.is_intact(self._slices(path, first, last), digest):
-                return []
-        # A verification that was remembered has loaded nothing.
-        return self._files.load(self._slices(path, start, min(end, last)))
-
-    def _slices(self, path: Path, start: int, end: int) -> _Slices:
-        slices = [FileSlice(path, start, end)] if path in self._open else list(slices_of(path, start, end))
-        for each in slices:
-            if each.path not in self._open:
-                self._open[each.path] = _OpenFile(each.path)
-        return [(self._open[each.path], each.start, each.end) for each in slices]
-
-    def _close_all_but(self, kept: Path | None) -> None:
-        for path in [each for each in self._open if each != kept]:
-            self._open.pop(path).file.close()
+        work = partial(_load_window, path, page, digests, self._window, start, end, is_doubted)
+        try:
+            window = await self._files.run(work, timeout_s, folder_of(page.name))
+        except TimeoutError:
+            window = None
+        else:
+            if window is None and self._copy is not None:
+                self._copy.report_damage()
+        self._has_failed, self._window = window is None, window or _CLOSED
+        self._files.keep_open(page, self._window)
+        return self._window.has_checksums(start, end)
 
 
-def _checks(page: Page, digests: bytes, start: int, end: int, max_bytes: int) -> _Checks:
-    """Return the ranges whose digests cover the next bytes to send, or nothing if those are unknown."""
-    has_all_chunks = start < CHUNK_BYTES and page.size <= end + -end % CHUNK_BYTES
-    if has_all_chunks and page.size <= _WHOLE_MAX_BYTES:
-        return [(0, page.size, page.digest)]
-    offsets = range(start - start % CHUNK_BYTES, min(end, start + max_bytes), CHUNK_BYTES) if digests else ()
-    return [(it, min(page.size, it + CHUNK_BYTES), chunk_digest(digests, it)) for it in offsets]
+def _load_window(
+    path: Path, page: Page, digests: bytes, old: _Window, start: int, end: int, is_doubted: bool
+) -> _Window | None:
+    """Load a range and its checksums, or return None if it is damaged. Call it in a thread. Raises OSError.
+
+    Missing or doubted checksums are computed from chunks that match their digests, if those are known.
+    """
+    chunks, data, files = _chunks(start, end), path.parents[2], old.files
+    first, last = chunks.start * CHUNK_BYTES, min(page.size, chunks.stop * CHUNK_BYTES)
+    if not old.has_files(first, last):
+        files = [_OpenFile(each.path, page) for each in slices_of(path, first, last)]
+    window = _Window(files, {})
+    # The disk reads the content and the checksums at the same time.
+    cold = [(each[0], *it) for each in window.slices(start, end) for it in page_cache.cold_ranges(*each)]
+    for each in cold:
+        page_cache.begin_loading(*each)
+    window.checksums.update({} if is_doubted else load_checksums(data, page.digest, chunks.start))
+    for each in cold:
+        page_cache.wait_until_loaded(*each)
+    if (first, last) == (0, page.size):
+        checks = [(first, last, page.digest)]
+    else:
+        offsets = range(first, last, CHUNK_BYTES) if digests else ()
+        checks = [(it, min(last, it + CHUNK_BYTES), chunk_digest(digests, it)) for it in offsets]
+    for first, last, digest in (each for each in checks if not window.has_checksums(*each[:2])):
+        hashed, checksums = blake3(), BlockChecksums()
+        for descriptor, low, high in window.slices(first, last):
+            page_cache.begin_loading(descriptor, low, high)
+            for offset in range(low, high, BLOCK_BYTES):
+                hashed.update(block := os.pread(descriptor, min(BLOCK_BYTES, high - offset), offset))
+                checksums.add(block)
+        if hashed.digest() != digest:
+            return None
+        window.checksums.update(computed := checksums.by_chunk(first // CHUNK_BYTES))
+        save_checksums(data, page.digest, computed)
+    return window
 
 
-def _unless_unreadable(work: Callable[[], _Slices]) -> _Slices:
+def _block_end(offset: int) -> int:
+    return offset + -offset % BLOCK_BYTES
+
+
+def _chunks(start: int, end: int) -> range:
+    return range(start // CHUNK_BYTES, -(-end // CHUNK_BYTES))
+
+
+def _unless_unreadable(work: Callable[[], _Result]) -> _Result | None:
     try:
         return work()
     except OSError:
-        return []  # the web server reports the problem when it is asked for these bytes
+        return None  # the web server reports the problem when it is asked for these bytes

@@ -1,7 +1,9 @@
 """Downloads send verified bytes from local files or from shared chunks, within the budget for buffers."""
 
 import asyncio
+import gc
 import os
+import shutil
 import threading
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -11,6 +13,8 @@ import pytest
 
 from dws.errors import DwsError
 from dws.protocol.limits import MIB
+from dws.stores.disk import page_cache
+from dws.stores.pages.block_checksums import BLOCK_BYTES, BlockChecksums, load_checksums, save_checksums
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_layout import fragment_name
 from dws.stores.pages.page_tables import record_key
@@ -30,6 +34,7 @@ class Gateway:
         self.library = Library(a=(content, [1, 2]))
         self.fetcher, self.calls, self.page = fetching(self.library)
         self.path = PageFiles(directory / "pages").path(record_key(self.page.name, self.page.version))
+        self.directory = directory
         self.files, self.transfers = files, transfers
         self.chunks = held_chunks.HeldChunks(transfers, self.fetcher)
 
@@ -41,6 +46,14 @@ class Gateway:
     async def read(self, *span):
         with self.open(*span) as opened:
             return await rest_of(opened)
+
+    def store(self, content):
+        """Store the page as a web server does, with its checksums."""
+        self.path.write_bytes(content)
+        save_checksums(self.directory, self.page.digest, BlockChecksums(content).by_chunk())
+
+    def saved_chunks(self):
+        return list(load_checksums(self.directory, self.page.digest, 0))
 
     def fetched_chunks(self):
         return sorted({offset // MIB for offset in self.calls.reads()})
@@ -82,7 +95,7 @@ def test_intact_local_page_is_sent_from_its_files(serving, tmp_path, content, fe
             assert gateway.fetched_chunks() == fetched
             for start, end in (5, 6), (MIB - 1, 2 * MIB + 1), (3 * MIB, len(content)):
                 assert await gateway.read(start, end) == content[start:end]
-            assert gateway.fetched_chunks() == [0], "the first range brings the digests of all chunks"
+            assert gateway.fetched_chunks() == fetched
 
     asyncio.run(check())
     assert not [it for it in psutil.Process().open_files() if it.path.startswith(str(tmp_path / "pages"))]
@@ -113,6 +126,114 @@ def test_range_of_a_local_page_needs_only_its_own_chunks(serving):
     asyncio.run(check())
 
 
+def test_range_with_checksums_needs_no_digest_and_only_its_own_blocks(serving):
+    async def check():
+        with serving(LARGE) as gateway:
+            gateway.store(LARGE)
+            start, end = 3 * MIB - BLOCK_BYTES, 3 * MIB + BLOCK_BYTES
+            gateway.path.write_bytes(bytes(start) + LARGE[start:end])
+            assert await gateway.read(start + 5, end - 5) == LARGE[start + 5 : end - 5]
+            assert not gateway.fetched_chunks()
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("content", [PHOTO, LARGE], ids=["photo", "film"])
+@pytest.mark.parametrize("damage", [spoilt, lambda it: it[:-1]], ids=["corrupt", "truncated"])
+def test_open_file_with_checksums_that_is_damaged_in_place_is_not_sent(serving, content, damage):
+    async def check():
+        with serving(content) as gateway:
+            gateway.store(content)
+            assert await gateway.read() == content and not gateway.fetched_chunks()
+            gateway.path.write_bytes(damage(content))
+            assert await gateway.read() == content and gateway.fetched_chunks()
+
+    asyncio.run(check())
+
+
+def test_checksums_are_computed_only_from_chunks_that_match_their_digests(serving):
+    async def check():
+        with serving(LARGE) as gateway:
+            gateway.path.write_bytes(LARGE[: 2 * MIB] + spoilt(LARGE[2 * MIB :]))
+            for start in range(0, 4 * MIB, MIB):
+                assert await gateway.read(start, start + 9) == LARGE[start : start + 9]
+            assert gateway.saved_chunks() == [1], "the first chunk came from a web server, with the digests"
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("fault", ["missing", "flipped", "torn", "wrong"])
+def test_damaged_checksums_are_replaced_without_a_report(serving, tmp_path, fault):
+    async def check():
+        with serving(PHOTO) as gateway:
+            gateway.store(PHOTO)
+            right, table = load_checksums(tmp_path, gateway.page.digest, 0), tmp_path / "checksums"
+            if fault == "missing":
+                table.unlink()
+            elif fault == "flipped":
+                with table.open("r+b") as file:
+                    file.seek(-100, os.SEEK_END)
+                    file.write(b"damage")
+            elif fault == "torn":
+                os.truncate(table, table.stat().st_size - 1)
+            else:
+                save_checksums(tmp_path, gateway.page.digest, BlockChecksums(spoilt(PHOTO)).by_chunk())
+            assert load_checksums(tmp_path, gateway.page.digest, 0) != right
+            assert await gateway.read() == PHOTO and not gateway.fetched_chunks()
+            assert load_checksums(tmp_path, gateway.page.digest, 0) == right
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("fault", ["full", "unwritable"])
+def test_page_is_sent_from_its_file_if_its_checksums_cannot_be_saved(serving, tmp_path, monkeypatch, fault):
+    async def check():
+        with serving(PHOTO) as gateway:
+            gateway.path.write_bytes(PHOTO)
+            assert await gateway.read() == PHOTO
+            assert not (gateway.fetched_chunks() or gateway.saved_chunks())
+
+    if fault == "full":
+        usage = shutil.disk_usage(tmp_path)._replace(free=MIB)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    else:
+        (tmp_path / "checksums").mkdir()
+    asyncio.run(check())
+
+
+def test_popular_page_needs_a_thread_only_when_it_is_cold(serving, monkeypatch):
+    async def check():
+        with serving(PHOTO) as gateway:
+            gateway.store(PHOTO)
+            jobs, run = [], gateway.files.run
+            monkeypatch.setattr(gateway.files, "run", lambda *job: jobs.append(job) or run(*job))
+            assert [await gateway.read() for _ in range(3)] == [PHOTO] * 3 and len(jobs) == 1
+            monkeypatch.setattr(page_cache, "cold_ranges", lambda _, *span: [span] * (len(jobs) == 1))
+            assert await gateway.read() == PHOTO and len(jobs) == 2
+
+    monkeypatch.setattr(local_files, "_OPEN_S", 120.0)
+    asyncio.run(check())
+
+
+def test_files_are_closed_soon_after_an_abandoned_download_without_a_garbage_collection(serving, monkeypatch):
+    async def check():
+        with serving(LARGE) as gateway:
+            gateway.store(LARGE)
+            with gateway.open() as opened:
+                await opened.prepare()
+            async with asyncio.timeout(120):
+                while str(gateway.path) in [it.path for it in psutil.Process().open_files()]:
+                    await asyncio.sleep(0.01)
+            assert not gateway.fetched_chunks()
+
+    monkeypatch.setattr(local_files, "_OPEN_S", 0.0)
+    gc.disable()
+    try:
+        asyncio.run(check())
+    finally:
+        gc.enable()
+
+
 def test_download_of_a_local_file_outlasts_its_removal(serving):
     async def check():
         with serving(LARGE) as gateway, gateway.open() as opened:
@@ -131,7 +252,7 @@ def test_local_page_is_read_while_another_bucket_has_piled_up_reads(serving):
         with serving(PHOTO) as gateway:
             gateway.path.write_bytes(PHOTO)
             released = threading.Event()
-            read = partial(gateway.files.run, partial(released.wait, 120), 120, id, "greedy")
+            read = partial(gateway.files.run, partial(released.wait, 120), 120, "greedy")
             pile = asyncio.gather(*(read() for _ in range(100)))
             await asyncio.sleep(0)
             assert await gateway.read() == PHOTO and not gateway.fetched_chunks()

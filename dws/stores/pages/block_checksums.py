@@ -1,0 +1,103 @@
+"""The CRC32C checksums of the blocks of large pages. They verify a read more cheaply than BLAKE3.
+
+The file `checksums` in a web server's data directory is a sparse hash table with an entry for each chunk. The
+page's digest selects the slot of its first chunk, and the other chunks follow. An entry is only computed from
+bytes that matched their BLAKE3 digest, so it is true for all pages with that digest, and is never stale.
+
+The table is a cache, which needs no lock, sync or deletion. Each entry has a checksum that covers its key, so
+a torn, damaged or overwritten entry is merely missing. The next reader then computes it again.
+"""
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.runtime.files.store_directory import DISK_RESERVE_BYTES
+from dws.stores.disk.page_cache import open_without_read_ahead
+
+BLOCK_BYTES: Final = 64 * KIB
+_CRC_BYTES: Final = 4
+#: The size of the checksums of one chunk.
+_VALUE_BYTES: Final = CHUNK_BYTES // BLOCK_BYTES * _CRC_BYTES
+_ENTRY_BYTES: Final = _VALUE_BYTES + _CRC_BYTES
+#: The table has at least this many slots for each chunk that fits on the disk, so that few entries collide.
+_SLOTS_PER_CHUNK: Final = 4
+#: Some network file systems report an unlimited size.
+_SLOT_BITS_MAX: Final = 26
+_LOADED_CHUNKS: Final = 16
+
+
+class BlockChecksums:
+    """The concatenated checksums of the blocks of some content, which arrives in pieces of any size."""
+
+    def __init__(self, data: bytes | memoryview = b"") -> None:
+        self.size = 0
+        self.values = bytearray()
+        self._crc = 0
+        self.add(data)
+
+    def add(self, data: bytes | memoryview) -> None:
+        from awscrt.checksums import crc32c  # A process that handles no large page does not load it.
+
+        rest = memoryview(data).cast("B")
+        while rest:
+            block, used = divmod(self.size, BLOCK_BYTES)
+            piece, rest = rest[: BLOCK_BYTES - used], rest[BLOCK_BYTES - used :]
+            self._crc = crc32c(piece, self._crc if used else 0)
+            self.values[block * _CRC_BYTES :] = self._crc.to_bytes(_CRC_BYTES)
+            self.size += len(piece)
+
+    def matches(self, checksums: dict[int, bytes], start: int) -> bool:
+        """Return True if the content, which begins at `start` in its page, has the page's `checksums`."""
+        chunks = range(start // CHUNK_BYTES, -(-(start + self.size) // CHUNK_BYTES))
+        expected = b"".join([checksums[chunk] for chunk in chunks])
+        return expected.startswith(self.values, start % CHUNK_BYTES // BLOCK_BYTES * _CRC_BYTES)
+
+    def by_chunk(self, first_chunk: int = 0) -> dict[int, bytes]:
+        """Return the checksums by the number of their chunk. The content must begin with `first_chunk`."""
+        return dict(enumerate(_split(bytes(self.values), _VALUE_BYTES), first_chunk))
+
+
+def load_checksums(data: Path, digest: bytes, first_chunk: int) -> dict[int, bytes]:
+    """Return the checksums of the next chunks of a page, except those that the table lacks or cannot read."""
+    table = b""
+    with suppress(OSError), _open_table(data, os.O_RDONLY, digest, first_chunk) as (descriptor, offset):
+        table = os.pread(descriptor, _LOADED_CHUNKS * _ENTRY_BYTES, offset)
+    entries = enumerate(_split(table, _ENTRY_BYTES), first_chunk)
+    return {n: it[:_VALUE_BYTES] for n, it in entries if it == _entry(digest, n, it[:_VALUE_BYTES])}
+
+
+def save_checksums(data: Path, digest: bytes, checksums: dict[int, bytes]) -> None:
+    """Store the checksums of consecutive, verified chunks of a page, unless the disk is full or refuses."""
+    entries = b"".join(_entry(digest, *each) for each in checksums.items())
+    flags = os.O_RDWR | os.O_CREAT
+    with suppress(OSError), _open_table(data, flags, digest, min(checksums)) as (descriptor, offset):
+        # The write would otherwise wait for these blocks while it holds the file's lock.
+        is_new = os.pread(descriptor, len(entries), offset) != entries
+        if is_new and shutil.disk_usage(data).free > DISK_RESERVE_BYTES + len(entries):
+            os.pwrite(descriptor, entries, offset)
+
+
+def _split(data: bytes, size: int) -> list[bytes]:
+    return [data[start : start + size] for start in range(0, len(data), size)]
+
+
+def _entry(digest: bytes, chunk: int, checksums: bytes) -> bytes:
+    value = checksums.ljust(_VALUE_BYTES, b"\0")
+    return value + BlockChecksums(digest + chunk.to_bytes(4) + value).values
+
+
+@contextmanager
+def _open_table(data: Path, flags: int, digest: bytes, chunk: int) -> Iterator[tuple[int, int]]:
+    """Provide a descriptor of the table, and the offset of a chunk's entry."""
+    # A power of two, because the size that ZFS and btrfs report varies a little all the time.
+    bits = min(_SLOT_BITS_MAX, (shutil.disk_usage(data).total // CHUNK_BYTES * _SLOTS_PER_CHUNK).bit_length())
+    descriptor = open_without_read_ahead(data / "checksums", flags)
+    try:
+        yield descriptor, (int.from_bytes(digest[:4]) % (1 << bits) + chunk) * _ENTRY_BYTES
+    finally:
+        os.close(descriptor)
