@@ -5,6 +5,7 @@ import time
 import pytest
 from msgspec.structs import replace
 from selenium.webdriver.common.action_chains import ActionChains
+from selenium.webdriver.common.keys import Keys
 
 from dws.backup.schedule.control import end_schedule, store_schedule
 from dws.primitives.grouping import grouped
@@ -33,6 +34,13 @@ XMLHttpRequest.prototype.send = function (body) {
     this.onload = () => window.fail = this.onerror;
     send.call(this, body);
 };
+"""
+WITHHOLD_DELETION_RESPONSE = """
+const real = fetch;
+fetch = (url, options) => options.method !== "DELETE" ? real(url, options) : new Promise((_, reject) => {
+    real(url, options).catch(() => {});
+    options.signal.onabort = reject;
+});
 """
 HOLD_UPLOAD = """
 const send = XMLHttpRequest.prototype.send;
@@ -76,6 +84,7 @@ def test_deleted_selection_is_one_entry_and_is_undone_whole(page, client, bucket
     assert stored(client, bucket) == files
 
 
+@pytest.mark.release
 def test_deletion_in_several_batches_is_one_entry_and_can_be_searched(page, cluster, client, bucket):
     names = [f"{bucket}old/{number:04}" for number in range(BATCH_MAX_PAGES + 50)]
     put_empty(client, [*names, f"{bucket}zebra"])
@@ -138,6 +147,34 @@ def test_cancel_asks_before_it_stops_a_deletion_and_says_what_was_deleted(page, 
     page.sees("Stopped after deleting 2 of 4 files")
     until(lambda: page.rows("Contents") == ["c", "d"], "the list is current")
     assert list(stored(client, bucket)) == ["c", "d"]
+
+
+@pytest.mark.release
+def test_stopped_deletion_of_a_folder_reports_how_many_files_are_gone(page, client, bucket):
+    put_empty(client, (f"{bucket}old/{number}" for number in range(12_000)))
+    page.go("files", path=bucket)
+    page.script(WITHHOLD_DELETION_RESPONSE)
+    page.click("Delete old/")
+    page.confirm("Delete")
+    until(lambda: not client.stat([f"{bucket}old/0"])[0], "the deletion has begun")
+    page.press(Keys.ESCAPE)
+    page.click("Stop")
+    page.sees("Stopped after deleting")
+    page.sees(f"deleting {12_000 - sum(1 for _ in client.list(bucket)):,} of 12,000 files")
+
+
+@pytest.mark.release
+def test_deletion_that_a_colleague_interrupts_says_what_was_deleted(page, client, bucket):
+    client.put({bucket + name: b"x" for name in "abc"})
+    page.go("files", path=bucket)
+    page.click("Select all")
+    page.click("Delete the selection")
+    page.sees("This deletes 3 files")
+    client.put({f"{bucket}b": b"newer"})
+    page.confirm("Delete")
+    until(lambda: not page.all("dialog"), "the dialog is closed")
+    page.sees("Stopped after deleting 1 of 3 files")
+    assert stored(client, bucket) == {"b": b"newer", "c": b"x"}
 
 
 def test_sign_out_asks_before_it_drops_an_upload_and_names_the_file(page, bucket, tmp_path):

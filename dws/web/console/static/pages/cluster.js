@@ -4,6 +4,7 @@ import {dws} from "../commands.js";
 import {$} from "../dashboard/dom.js";
 import {startDashboard} from "../dashboard/feed.js";
 import {bytes, many} from "../dashboard/format.js";
+import {inLocalTime} from "../error_wording.js";
 import {EventStream} from "../event_stream.js";
 import {emptyState} from "../lists.js";
 import {live} from "../live.js";
@@ -60,7 +61,7 @@ function lastBackup({backup}) {
   if (!backup) return emptyState("The balancer cannot report on backups, because it cannot reach etcd.");
   const good = backup.last_good;
   return [
-    el("div", {class: "finding"}, pill(backup.state, BACKUP_TONES[backup.state] ?? "warn"), text(backup.text)),
+    el("div", {class: "finding"}, pill(backup.state, BACKUP_TONES[backup.state] ?? "warn"), text(inLocalTime(backup.text))),
     details([
       ["Last success", good ? date(good.finished_at) : "never"],
       good && ["Size", bytes(good.size_bytes)],
@@ -74,6 +75,6 @@ const findings = ({problems, notices}) => [
   !problems.length && emptyState(pill("healthy", "good"), " No problems were found. The checks are repeated while this page is open."),
   [...problems, ...notices].map(finding => el("div", {class: "finding"},
     pill(finding.level, finding.level === "problem" ? "bad" : "warn"),
-    el("span", {}, el("strong", {class: "text"}, `${finding.where}: `), text(finding.text)),
+    el("span", {}, el("strong", {class: "text"}, `${finding.where}: `), text(inLocalTime(finding.text))),
     note(text(`Remedy: ${finding.next}`)))),
 ];

@@ -70,11 +70,11 @@ export async function workThrough(kind, names, {done, progress, signal, partOf},
   } catch (error) {
     const [count, total] = !error.hazards && await partOf?.().catch(() => null) || [done.size, `${names.length} items`];
     if (!count && !signal.aborted) throw error;
-    hasChanged = count > 0;
+    hasChanged = Boolean(count);
     const outcome = `Stopped after ${kind === "rm" ? "deleting" : "moving"} ${count.toLocaleString("en")} of ${total}.`;
     refresh();
     notify(outcome, {tone: "warn"});
-    throw signal.aborted ? new Error(outcome) : error;
+    throw signal.aborted ? new Error(outcome) : Object.assign(error, {message: `${outcome} ${error.message}`});
   } finally {
     if (start && hasChanged) await record({...whole, ...start});
   }
@@ -129,7 +129,7 @@ export async function deleteDialog(items, folder) {
     const stoppedAt = names.findIndex(name => !done.has(name) && !isPasswordFile(name));
     let deleted = sizes.filter((_, index) => done.has(names[index])).reduce((sum, each) => sum + each.files, 0);
     if (isFolder(names[stoppedAt] ?? "")) deleted += Math.max(0, sizes[stoppedAt].files - await filesLeftIn(names[stoppedAt]));
-    return [deleted, `${counted}${sizes.some(each => each.has_more) ? ", or more" : ""}`];
+    return [sizes.some(each => each.has_more) ? "an unknown part" : deleted, counted];
   };
   openDialog(`Delete ${isOne && hasFolders ? "the folder " : ""}${subjectOf(names)}?`, {
     body: [
