@@ -7,7 +7,7 @@ import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, NUMBER, changeList, loader, pagedTable, table} from "../lists.js";
 import {baseName, refresh} from "../routing.js";
-import {actions, button, card, command, crumbsTo, el, field, fill, heading, input, link, linkButton, message, note, notify, notifyOfError, sub, warnings} from "../ui.js";
+import {actions, button, card, command, crumbsTo, el, field, heading, input, link, linkButton, message, note, notify, notifyOfError, sub, warnings} from "../ui.js";
 import {exactDate, files, hasHistory, historyText, recoveryText} from "../wording.js";
 import {NO_FOLDERS, folderLabel} from "./buckets.js";
 import {restoreDialog} from "./file_actions.js";
@@ -21,6 +21,8 @@ const ACTIONS = {
 // The history resolves microseconds.
 const TICK_S = 1e-6;
 const PAGE_ENTRIES = 100;
+// A part has about 10,000 deleted files.
+const FIRST_PARTS = 25;
 
 export const historyPage = context => context.parameters.path ? folderHistory(context) : bucketChoice();
 
@@ -40,29 +42,33 @@ function folderHistory({session, parameters: view, signal}) {
 }
 
 function deletions({path, search}, signal) {
-  const progress = note(), stop = new AbortController();
-  const load = last => newestDeletions({path, contains: search, ...last}, signal, stop.signal, () => {
-    if (!progress.firstChild) fill(progress, "This folder has many deleted files, so the search takes a while. ", button("Show what was found", () => stop.abort(), "quiet"));
-  }).finally(() => fill(progress));
-  return [progress, loader(load, first => {
+  let partsMax = FIRST_PARTS;
+  const load = last => newestDeletions({path, contains: search, ...last}, partsMax, signal);
+  const searchFurther = () => {
+    partsMax *= 4;
+    return content.reload();
+  };
+  const content = loader(load, first => {
     const {folder} = first, rowsOf = page => page.deletions.map(each => deletionRow(each, folder));
     const empty = search ? `No deleted file in this folder has “${search}” in its path.` : "The history has no deleted files in this folder.";
     return [
       hasHistory(folder) || path === "/" ? card("Restore this folder to a time", null, timeForm(folder))
         : message("warn", "This folder keeps no history. An administrator can turn it on in the bucket's settings."),
       card("Deleted files", searchForm({path, search}, "history"),
-        first.isPartial && message("warn", "Only a part of this folder was searched. Open a subfolder's history to search less."),
+        first.isPartial && message("warn", actions(
+          "This folder's history is very large, so only its first names were searched. A subfolder's history is searched faster.",
+          button("Search further", searchFurther))),
         pagedTable(COLUMNS, first, load, rowsOf, empty), command(dws("history", path))),
     ];
-  })];
+  });
+  return content;
 }
 
 // Each request searches one part of the folder, in the order of names. Only the newest results are kept.
-async function newestDeletions(query, leaving, stopping, onSlow) {
+async function newestDeletions(query, partsMax, signal) {
   let newest = [], part = {};
   do {
-    leaving.throwIfAborted();
-    if (part.cursor) onSlow();
+    signal.throwIfAborted();
     part = await get("deletions", {...query, cursor: part.cursor});
     for (const found of part.deletions) {
       const same = !query.contains && newest.find(each => each.at === found.at);
@@ -70,7 +76,7 @@ async function newestDeletions(query, leaving, stopping, onSlow) {
       else newest.push(found);
     }
     newest = newest.sort((a, b) => b.at - a.at).slice(0, PAGE_ENTRIES);
-  } while (part.cursor && !stopping.aborted);
+  } while (part.cursor && --partsMax > 0);
   const last = newest[PAGE_ENTRIES - 1];
   return {folder: part.folder, deletions: newest, isPartial: Boolean(part.cursor), cursor: last && {until: last.at, after: query.contains && last.first.name}};
 }
