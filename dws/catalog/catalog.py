@@ -44,6 +44,7 @@ from dws.catalog.tables import (
 )
 from dws.catalog.tenants import DiskTenants
 from dws.catalog.totals import Totals
+from dws.protocol.limits import MIB
 from dws.protocol.messages import Record, Revision, encode
 from dws.protocol.names import CONFIG_PREFIX, RESERVATIONS_PREFIX, RESERVED_PREFIX
 from dws.stores.interface import CatalogEntry, Decision, PageChange, StoredRevision
@@ -71,31 +72,39 @@ def stored_totals(rows: Rows) -> Totals:
 class Catalog:
     """Opens the catalog in `tables`, which are in memory by default, and adds `entries` to it.
 
+    With `is_for_lookups`, it only finds pages and their versions, and loads no settings.
+
     Attributes:
         pages: The current and kept versions by their keys, with their servers.
         reservations: The marker pages that reserve URL prefixes for apps.
         is_slow: Returns True if the current step has waited too long for the disk, so that scans must pause.
+        is_lost: Returns True if no server has a version of a page.
         read_ahead: Has rows brought into memory in the background. This affects no result.
     """
 
     def __init__(
-        self, entries: Iterable[CatalogEntry] = (), tables: Tables | None = None, now: float = 0.0
-    ) -> None:
+        self, entries: Iterable[CatalogEntry] = (), tables: Tables | None = None, now: float = 0.0,
+        *, is_for_lookups: bool = False,
+    ) -> None:  # fmt: skip
         self.tables = tables = tables or ScratchTables(MemoryRows())
         self.totals = totals = stored_totals(tables)
         self.groups = DiskPlacementGroups(tables, totals)
-        self.current = CurrentPages(tables, self.groups)
-        self.tenants = DiskTenants(tables, totals, self.records_below(CONFIG_PREFIX))
+        self.current = CurrentPages(tables, self.groups, MIB // 4 if is_for_lookups else 12 * MIB)
+        settings = () if is_for_lookups else self.records_below(CONFIG_PREFIX)
+        self.tenants = DiskTenants(tables, totals, settings)
+        self.history = DiskHistoryIndex(tables, totals, self.tenants)
+        self.is_slow: Callable[[], bool] = lambda: False
+        self.is_lost: Callable[[str, int], bool] = self.groups.is_lost
+        if is_for_lookups:
+            return
         if totals.config_checksum not in (None, self.tenants.checksum):
             # Without its record, a bucket would lose its protection and its history.
             raise DamagedCatalog("the catalog is damaged: a configuration record is missing")
         self.reservations = {name for name, _ in self.current.scan(RESERVATIONS_PREFIX)}
         if self.reservations != confirmed_reservations(tables):
             raise DamagedCatalog(OUTDATED_ENTRY)
-        self.history = DiskHistoryIndex(tables, totals, self.tenants)
         self.expiries = DiskExpiryIndex(tables, totals)
         self.pages: Mapping[str, PageEntry] = _Pages(self)
-        self.is_slow: Callable[[], bool] = lambda: False
         self.read_ahead: Callable[[Footprint], None] = lambda footprint: None
         self._run = Run(totals.next_number(), now)
         self.inventories: dict[int, DiskInventory] = {}

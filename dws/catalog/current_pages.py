@@ -8,7 +8,7 @@ from dws.catalog.entries import Entry, decode_entry, decode_record_fields
 from dws.catalog.layout import PAGES, SITES, position_of
 from dws.catalog.placement_groups import DiskPlacementGroups, MemberKind
 from dws.catalog.tables import DamagedCatalog, Tables, scan
-from dws.protocol.limits import MIB, NAME_MAX_BYTES
+from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Record, encode
 from dws.protocol.releases import state_name
 
@@ -17,7 +17,6 @@ AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
 SITE_STATE: Final = state_name("")
 #: The most rows that a listing reads at once.
 _LISTED_ROWS: Final = 100
-_CACHE_BYTES: Final = 12 * MIB
 #: The memory of a cached entry's Python objects, without their content.
 _OBJECTS_BYTES: Final = 600
 
@@ -25,9 +24,10 @@ _OBJECTS_BYTES: Final = 600
 class _Cache(dict[str, Entry | None]):
     """Recent entries and missing names. A write asks for each name several times, as do visitors."""
 
-    def __init__(self, tables: Tables, groups: DiskPlacementGroups) -> None:
+    def __init__(self, tables: Tables, groups: DiskPlacementGroups, max_bytes: int) -> None:
         self._tables = tables
         self._groups = groups
+        self._max_bytes = max_bytes
         self._size_bytes = 0
 
     def __missing__(self, name: str) -> Entry | None:
@@ -44,7 +44,7 @@ class _Cache(dict[str, Entry | None]):
 
     def keep(self, name: str, entry: Entry | None, raw: bytes | None) -> Entry | None:
         self._size_bytes += _OBJECTS_BYTES + len(name) + len(raw or b"")
-        if self._size_bytes > _CACHE_BYTES:
+        if self._size_bytes > self._max_bytes:
             self._size_bytes = 0
             self.clear()
         self[name] = entry
@@ -52,9 +52,9 @@ class _Cache(dict[str, Entry | None]):
 
 
 class CurrentPages:
-    def __init__(self, tables: Tables, groups: DiskPlacementGroups) -> None:
+    def __init__(self, tables: Tables, groups: DiskPlacementGroups, cache_bytes: int) -> None:
         self._tables = tables
-        self._cache = _Cache(tables, groups)
+        self._cache = _Cache(tables, groups, cache_bytes)
         self.get = self._cache.__getitem__
         """Returns the entry of a page, or None if the page does not exist."""
 

@@ -44,7 +44,7 @@ def find_by_id(catalog: Catalog, name: str, current: Entry | None, version_id: s
         claimants.insert(0, own)
     copies = [it for it in claimants if it.digest == claimants[0].digest]
     if len(copies) > 1:
-        copies.sort(key=lambda it: (not it.revision.is_listed, catalog.groups.is_lost(name, it.version)))
+        copies.sort(key=lambda it: (not it.revision.is_listed, catalog.is_lost(name, it.version)))
     return next(iter(copies), None)
 
 

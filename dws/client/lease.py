@@ -29,6 +29,11 @@ HOLD_TIMEOUT_S: Final = LEASE_MAX_S
 _USED_SHARE: Final = 0.9
 #: The lease is released after this long without a read.
 IDLE_S: Final = 10.0
+#: Lookups that the host's catalog could answer earn the lease this much time each, up to a limit. A change
+#: uses up much more, because its writer waits for the holder, and the lease is taken once it can pay for one.
+_LOOKUP_EARNS_S: Final = 0.1
+_CHANGE_COSTS_S: Final = 1.6
+_EARNED_MAX_S: Final = 4.0
 #: The retry backoff after a failure, and after a permanent refusal.
 _RETRY_S: Final = 0.5
 _REFUSED_RETRY_S: Final = 60.0
@@ -47,13 +52,16 @@ class Lease:
         self._holder = holder
         self._only_config = only_config
         self._serial = 0
-        self._heard: Mark | None = None
+        self.heard: Mark | None = None
         self._changed: OrderedDict[str, int] = OrderedDict()
         """Maps a page to the balancer's number for its last change. Older lookup replies are not cached."""
         self._folders = ChangedFolders(0)
         """The changes whose names were not reported, or were evicted."""
         self.until = -inf
         self._read_at = -inf
+        self._earned_until = -inf
+        self._is_earned = False
+        self._counted: Mark | None = None
         self._retry_at = -inf
         self._sent_at: float | None = None
         """When the pending request to renew or end the cache's lease was sent, or None if none is pending."""
@@ -63,7 +71,11 @@ class Lease:
     def covers(self, lookups: Sequence[Lookup], now: float) -> bool:
         """Return True if the balancer would still give the same page versions for these earlier lookups."""
         self._read_at = now
-        heard = self._heard
+        return self.proves(lookups, now)
+
+    def proves(self, lookups: Sequence[Lookup], now: float) -> bool:
+        """Return the result of `covers`, without asking for the lease to be kept."""
+        heard = self.heard
         if now >= self.until or heard is None:
             return False
         for lookup in lookups:
@@ -80,6 +92,20 @@ class Lease:
             lookup.shown = heard
         return True
 
+    def count_lookup(self, now: float) -> None:
+        """Note a lookup that a lease may save. The lease is kept while these far outnumber changes."""
+        earned_s = min(max(0.0, self._earned_until - now) + _LOOKUP_EARNS_S, _EARNED_MAX_S)
+        self._is_earned = earned_s >= _CHANGE_COSTS_S or (self._is_earned and now < self._earned_until)
+        self._earned_until = now + earned_s
+
+    def count_changes(self, mark: Mark) -> None:
+        """Note a state that the balancer has reached."""
+        if self._counted is None or self._counted.start != mark.start:
+            self._counted = mark
+        elif (changes := mark.decision - self._counted.decision) > 0:
+            self._earned_until -= changes * _CHANGE_COSTS_S
+            self._counted = mark
+
     def changed_after(self, decision: int) -> set[str]:
         """Return the pages that are known by name to have changed after a decision. There may be others."""
         return set(takewhile(lambda name: self._changed[name] > decision, reversed(self._changed)))
@@ -88,7 +114,8 @@ class Lease:
         """Return the cache lease request to send now, if any. It unblocks writes that await this cache."""
         if self._sent_at is not None or now < self._retry_at:
             return None
-        hold = self._hold(LEASE_MAX_S) if now < self._read_at + IDLE_S else self.release()
+        is_needed = now < self._read_at + IDLE_S or (self._is_earned and now < self._earned_until)
+        hold = self._hold(LEASE_MAX_S) if is_needed else self.release()
         if hold is not None:
             self._sent_at = now
         return hold
@@ -104,6 +131,7 @@ class Lease:
         assert sent_at is not None, "no lease request is in flight"
         if isinstance(answer, Held):
             self._apply_invalidations(answer)
+            self.count_changes(answer.told)
             self.until = sent_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf
         elif isinstance(answer, Error | DwsError) and answer.code in (BadRequest.code, NotAllowed.code):
             # The balancer is too old for leases, has them disabled, or denies them to this key.
@@ -114,11 +142,11 @@ class Lease:
     def _hold(self, lease_s: float) -> Hold:
         self._serial += 1
         self._is_wanted = lease_s > 0
-        return Hold(self._holder, self._serial, self._heard, lease_s, self._only_config)
+        return Hold(self._holder, self._serial, self.heard, lease_s, self._only_config)
 
     def _apply_invalidations(self, held: Held) -> None:
-        if held.told != self._heard:
-            self._heard = held.told
+        if held.told != self.heard:
+            self.heard = held.told
         if held.names is None:
             if held.folders is None:
                 self._changed.clear()

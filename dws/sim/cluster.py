@@ -338,7 +338,7 @@ class Cluster:
     def reveals(self) -> None:
         """Record the newest catalog state that the simulated balancer has exposed to clients in a reply.
         Reads that start later at a caching gateway must not return anything older."""
-        self.revealed = self.known
+        self.revealed = max(self.revealed, self.known)
 
     def _set_known(self, index: int) -> None:
         self.known = index

@@ -497,10 +497,13 @@ class Oracle(SimObserver):
                 require(call.max_stale_s, "linearizable", text)
                 require(False, "stale", f"{text} or in the {call.max_stale_s:g} s before it")
         text = f"{call.client} read versions of {call.names} that were never visible at the same time"
-        whole = any(all(self._fits(call, name, state) for name in call.names) for state in states)
-        require(whole, "batch-whole", text)
+        is_whole = [all(self._fits(call, name, state) for name in call.names) for state in states]
+        require(any(is_whole), "batch-whole", text)
         if call.max_stale_s:
             self._check_order(call)
+        else:
+            # A gateway's catalog can have a change before the balancer reveals it.
+            self._world.revealed = max(self._world.revealed, call.since + is_whole.index(True))
 
     def _check_order(self, call: ClientCall) -> None:
         """Check that a client that allows stale reads never reads a version older than one it has seen."""

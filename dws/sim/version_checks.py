@@ -44,7 +44,7 @@ class VersionChecks:
     def decided(self, decision: Decision) -> None:
         world = self._world
         timing = self._timings.pop((decision.number, decision.version), None)
-        if not (decision.puts or decision.removes or decision.history):
+        if not decision.changes_entries:
             return
         assert timing is not None
         call, before = world.workload.calls.get(decision.batch), world.truth

@@ -19,6 +19,7 @@ from dws.sim.environment.buckets import bucket_of, page_names
 from dws.sim.environment.observer import LIST_VERSIONS, PUT, READ_VERSION, REVISE, ClientCall
 from dws.sim.environment.wall_clock import true_time
 from dws.sim.processes.client_node import ClientNode
+from dws.sim.processes.holder_node import LeaseHolderNode, VersionVisit
 from dws.sim.workload import SimulatedSource, Workload
 from dws.tenancy.records import extra_of, page_of
 
@@ -66,6 +67,13 @@ class VersionWorkload(Workload):
         kind = rng.choices([REVISE, READ_VERSION, LIST_VERSIONS, PUT], [8, 3, 1, 1])[0]
         call = self._new(client, kind, [rng.choice(self._lockable if kind == PUT else self._tracked)])
         self._run(client, call, self._operation(client, call), self.schedule_next)
+
+    def _visit(self, holder: LeaseHolderNode) -> None:
+        super()._visit(holder)
+        world, name = self._world, self._rng_visits.choice(self._tracked)
+        call = ClientCall(holder.name, LIST_VERSIONS, [name], world.now, world.revealed)
+        request = Versions(name, View.ALL, LIST_MAX_ENTRIES, exact=True)
+        self._run(holder, call, VersionVisit(holder, world.now + _TIMEOUT_S, request))
 
     def _operation(self, client: ClientNode, call: ClientCall) -> Operation:
         name = call.names[0]

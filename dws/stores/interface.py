@@ -344,6 +344,10 @@ class Decision(Struct):
     timers: dict[int, float] = {}  # an expiry time in `puts` from a doubted clock → the time to live
     unconfirmed: list[str] | None = None  # replaces `RebuildState.unconfirmed`
 
+    @property
+    def changes_entries(self) -> bool:
+        return bool(self.puts or self.removes or self.history)
+
     def page_changes(self) -> Iterator[tuple[str, PageChange]]:
         """Yield each change of a page's history, with the page's name."""
         names = [record.name for record in self.puts] + self.removes if self.history else []

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from io import FileIO
 from pathlib import Path
 from struct import Struct as Layout
-from typing import Final
+from typing import Final, Literal
 
 from dws.errors import Unavailable
 from dws.protocol.limits import KIB, MIB
@@ -170,6 +170,11 @@ class Cursor:
         while self._path:
             yield self.item()
             self.next()
+
+    def iterprev(self, *, values: Literal[False]) -> Iterator[bytes]:
+        while self._path:
+            yield self.key()
+            self.prev()
 
     def _search(self, key: bytes) -> bool:
         """Move to the place of a key in its leaf. Return False if that is after the leaf's last row."""

@@ -45,6 +45,7 @@ PLAIN = {
     "balancers": 1, "max_stale_s": 0.0, "places": "none", "hot": False, "apps": 0, "holders": 0, "callers": 0,
 }  # fmt: skip
 HISTORY = {"history": True, "rebuild": False, "faults": (), "think_s": 0.1, "late_s": 0.0, "large": 0.0}
+GATEWAYS = {"balancers": 3, "holders": 3, "think_s": 0.1, "late_s": 0.0, "hwm": 1000, "large": 0.0}
 
 #: The bugs, by the invariant or the result of a run that must report them. A slash adds a label.
 PLANTED = {
@@ -168,6 +169,34 @@ PLANTED = {
         old="now < first.awaited[holder]",
         new="False",
         options={"holders": 2, "think_s": 0.1, "late_s": 0.0, "fsync_s": 0.02, "hwm": 1000, "large": 0.0},
+    ),
+    "linearizable/lagging catalog": Planted(
+        description="A gateway takes its host's catalog to be as new as the balancer's last reply.",
+        module="dws/client/local_reads.py",
+        old="min(local.decision, shown.decision)",
+        new="shown.decision",
+        options=GATEWAYS,
+    ),
+    "linearizable/hidden change": Planted(
+        description="A gateway reads a change from its host's catalog that the leader still hides.",
+        module="dws/client/local_reads.py",
+        old="min(local.decision, shown.decision)",
+        new="local.decision",
+        options=GATEWAYS,
+    ),
+    "linearizable/expired lease": Planted(
+        description="A gateway reads its host's catalog after its lease has expired.",
+        module="dws/client/local_reads.py",
+        old="proves((lookup,), now)",
+        new="proves((lookup,), -inf)",
+        options=GATEWAYS,
+    ),
+    "linearizable/unheard change": Planted(
+        description="A gateway reads changes from its host's catalog that its lease has not reported.",
+        module="dws/client/local_reads.py",
+        old=" or local.decision > heard.decision",
+        new="",
+        options=GATEWAYS,
     ),
     "readable": Planted(
         description="A lookup ignores the requested version.",

@@ -13,8 +13,7 @@ from typing import Final
 import lmdb
 import msgspec
 
-from dws.catalog.catalog import Catalog, stored_totals
-from dws.catalog.current_pages import CurrentPages
+from dws.catalog.catalog import Catalog
 from dws.catalog.disk.catalog_file import FORMAT, ROWS, open_for_reading, stored_format
 from dws.catalog.disk.earlier_formats import SETTINGS_PREFIXES, EarlierCatalog
 from dws.catalog.disk.header import Header
@@ -22,7 +21,6 @@ from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.catalog.disk.replay import JOURNAL_NAME, journaled_groups, replayed
 from dws.catalog.footprint import decision_footprint
 from dws.catalog.layout import PAGES
-from dws.catalog.placement_groups import DiskPlacementGroups
 from dws.catalog.rebuild_state import state_after
 from dws.catalog.tables import MemoryRows, Overlay, Rows, Tables
 from dws.errors import Refused, Unavailable
@@ -98,11 +96,10 @@ class CatalogReader:
         """Return the pages among `names`, each with the Unix time at which it was restored, or 0."""
         names = list(names)
         with self._reading() as source:
-            tables = Tables(excerpt(source, names, []) if isinstance(source, EarlierCatalog) else source)
-            totals = stored_totals(tables)
-            newer = self._replayed_pages if totals.decision < self._replayed_decision else {}
-            pages = CurrentPages(tables, DiskPlacementGroups(tables, totals))
-            entries = ((name, newer[name] if name in newer else pages.get(name)) for name in names)
+            rows = excerpt(source, names, []) if isinstance(source, EarlierCatalog) else source
+            catalog = Catalog((), Tables(rows), is_for_lookups=True)
+            newer = self._replayed_pages if catalog.totals.decision < self._replayed_decision else {}
+            entries = ((name, newer[name] if name in newer else catalog.current.get(name)) for name in names)
             return [(entry.record(name), entry.restored_at) for name, entry in entries if entry]
 
     def _open(self) -> lmdb.Environment:

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.catalog.disk.checks import check_at_start, check_catalog, is_small
+from dws.catalog.disk.replay import replayed
 from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
 from dws.catalog.rebuild_state import DECISION_STEP
 from dws.protocol.limits import REBUILD_EPOCH_STEP
@@ -28,12 +29,16 @@ class CopyStore(SharedLmdbCatalogStore):
 
     def follow(self, entries: Sequence[LogEntry], horizon: Horizon | None) -> None:
         """Durably apply the entries that follow `head`, all or none. Raises like `commit`."""
-        if not entries and horizon in (None, self._horizon()):
+        if not (entries or self._unapplied_bytes) and horizon in (None, self._horizon()):
             return
         with self._writing([decision for entry in entries for decision in entry.decisions]) as header:
             head = self._apply_entries(header, entries)
             if horizon is not None:
                 header.fields.horizon = horizon
+            if not entries and self._unapplied_bytes:
+                # The host's gateway reads only the changes that have reached the tables.
+                header.flush()
+                self._take_checkpoint(header, replayed(header.rows).checkpoint())
         self.head = head
 
     def promote(self) -> None:

@@ -37,3 +37,8 @@ def confirmed_at(directory: Path) -> float:
         return (directory / CONFIRMED_NAME).stat().st_mtime
     except FileNotFoundError:
         return NEVER
+
+
+def freshest(*directories: Path) -> tuple[float, Path]:
+    """Return the latest time at which one of these catalogs was confirmed, and its directory."""
+    return max((confirmed_at(it), it) for it in directories)

@@ -24,7 +24,7 @@ from dws.catalog.layout import (
     number_key,
 )
 from dws.catalog.rebuild_state import affects_state, state_after
-from dws.catalog.tables import Overlay, Rows, scan
+from dws.catalog.tables import Overlay, Rows, end_of, scan
 from dws.errors import Refused
 from dws.protocol.limits import EPOCH_BITS
 from dws.protocol.messages import Horizon, encode
@@ -162,7 +162,7 @@ class Header:
 
     def put_unapplied(self, decision: Decision) -> int:
         """Store a decision if it changes entries, and return the number of bytes that it takes."""
-        raw = encode(decision) if decision.puts or decision.removes or decision.history else b""
+        raw = encode(decision) if decision.changes_entries else b""
         for at in range(0, len(raw), _PART_BYTES):
             self.rows.put(
                 UNAPPLIED + number_key(decision.number) + number_key(at), raw[at : at + _PART_BYTES]
@@ -172,6 +172,11 @@ class Header:
     def unapplied(self) -> Iterator[Decision]:
         for _, parts in groupby(scan(self.rows, UNAPPLIED), lambda row: row[0][:9]):
             yield msgspec.msgpack.decode(b"".join([raw for _, raw in parts]), type=Decision)
+
+    def applied(self) -> int:
+        """Return the last decision up to which the tables of the entries have every change."""
+        first = self.rows.read(UNAPPLIED, end_of(UNAPPLIED), 1)
+        return int.from_bytes(first[0][0][1:9]) - 1 if first else self.fields.decision
 
     def take_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Add the changes of a checkpoint, and delete the stored decisions that it includes."""

@@ -31,8 +31,8 @@ class LeaseKeeper:
     def __init__(self, calls: LeaderCalls, balancer: str, *, only_config: bool = False) -> None:
         self._calls = calls
         self._balancer = balancer
-        self._lease = Lease(os.urandom(16), only_config)
-        self.changed_after = self._lease.changed_after
+        self.state = Lease(os.urandom(16), only_config)
+        self.changed_after = self.state.changed_after
         self.heard_at = 0.0
         """The Unix time of the last renewal."""
         # A process that allows stale reads takes no lease on pages, so writers never wait for it.
@@ -40,9 +40,9 @@ class LeaseKeeper:
 
     def covers(self, lookups: Sequence[Lookup]) -> bool:
         """Return True if these earlier lookups are still current. Request the lease if it has lapsed."""
-        if self._lease.covers(lookups, lease_clock()):
+        if self.state.covers(lookups, lease_clock()):
             return True
-        self._poll()
+        self.poll()
         return False
 
     def request(self) -> None:
@@ -52,21 +52,22 @@ class LeaseKeeper:
     def release(self) -> None:
         """Give up the lease, and never request it again."""
         self._is_wanted = False
-        if (hold := self._lease.release()) is not None:
+        if (hold := self.state.release()) is not None:
             # If this cannot be sent, the balancer waits until the lease expires.
             with suppress(Unreachable):
                 self._calls.call(self._balancer, hold, HOLD_TIMEOUT_S, lambda _: None)
 
-    def _poll(self) -> None:
-        if self._is_wanted and (hold := self._lease.poll(lease_clock())) is not None:
+    def poll(self) -> None:
+        """Send a request for the lease if one is due."""
+        if self._is_wanted and (hold := self.state.poll(lease_clock())) is not None:
             try:
                 self._calls.call(self._balancer, hold, HOLD_TIMEOUT_S, self._answered)
             except Unreachable as error:
-                self._lease.answered(error, lease_clock())
+                self.state.answered(error, lease_clock())
 
     def _answered(self, answer: object) -> None:
-        self._lease.answered(answer, lease_clock())
-        self._poll()
+        self.state.answered(answer, lease_clock())
+        self.poll()
         if isinstance(answer, Held):
             self.heard_at = time.time()
             if answer.loads is not None:

@@ -10,7 +10,8 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from copy import copy
 from functools import partial
-from typing import Final
+from math import inf
+from typing import Final, Protocol
 
 from msgspec import Struct
 
@@ -19,7 +20,8 @@ from dws.client.locations import LookupStart
 from dws.client.lookup import LocatedPage, Lookup, pages_of
 from dws.errors import DwsError, Unreachable
 from dws.protocol.limits import LOCATE_MAX_NAMES
-from dws.protocol.messages import ClusterStatus, Locate, Located, Status
+from dws.protocol.messages import ClusterStatus, Locate, Located, Status, VersionList, Versions
+from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.transport.leader_rpc import LeaderCalls
 
 #: How long a page's list of replicas is used. Copies move, and hot pages gain copies, without any notice.
@@ -30,10 +32,19 @@ _STATUS_AGE_S: Final = 1.0
 _UNEXPECTED: Final = "the balancer sent an unexpected reply to a page lookup"
 
 
+class LocalLookups(Protocol):
+    """The catalog of the process's own host. It returns None if the balancer must answer."""
+
+    def learn(self, reply: Located) -> None: ...
+    def locate(self, names: tuple[str, ...], needs_live_copy: bool) -> Lookup | None: ...
+    def versions(self, request: Versions) -> VersionList | None: ...
+
+
 class _Batch(Struct):
     """The lookups that share one request to the balancer."""
 
     waiting: list[tuple[str, tuple[str, ...], asyncio.Future[Lookup]]] = []
+    versions: list[int] = []
     beside: set[str] = set()
 
 
@@ -42,6 +53,7 @@ class LookupBatcher:
 
     def __init__(self, calls: LeaderCalls, balancer: str) -> None:
         self.directory = calls.directory
+        self.local: LocalLookups | None = None
         self._loop = calls.loop
         self._calls = calls
         self._balancer = balancer
@@ -51,11 +63,22 @@ class LookupBatcher:
         self._status_at = -_STATUS_AGE_S
         self._status_request: asyncio.Future[ClusterStatus] | None = None
 
-    def locate(self, name: str, beside: tuple[str, ...] = ()) -> "asyncio.Future[Lookup]":
+    def locate(
+        self, name: str, beside: tuple[str, ...] = (), *, needs_live_copy: bool = True
+    ) -> "asyncio.Future[Lookup]":
         """Look up `name` and the names in `beside` as one consistent snapshot. The future may raise DwsError.
 
         The balancer chooses a server for `name` for each caller. Callers share the result for other names.
+        Without `needs_live_copy`, a page may have `holders` even though no live server stores it.
         """
+        # Only the balancer's reply has the checksum of the configuration.
+        local = None if name == CONFIG_PREFIX else self.local
+        if local and (found := local.locate((name, *beside), needs_live_copy)):
+            (future := self._loop.create_future()).set_result(found)
+            return future
+        return self._ask_balancer(name, beside)
+
+    def _ask_balancer(self, name: str, beside: tuple[str, ...], version: int = 0) -> "asyncio.Future[Lookup]":
         batches = self._batches
         if not batches and self._in_flight < _IN_FLIGHT_MAX:
             self._loop.call_soon(self._flush)
@@ -64,6 +87,7 @@ class LookupBatcher:
             batches.append(last := _Batch())
         future: asyncio.Future[Lookup] = self._loop.create_future()
         last.waiting.append((name, beside, future))
+        last.versions.append(version)
         last.beside.update(beside)
         return future
 
@@ -87,7 +111,9 @@ class LookupBatcher:
         if their list is older than `age_s`. Raises DwsError."""
         now = time.monotonic()
         if now - page.located_at > age_s:
-            found = (await self.locate(page.name)).pages.get(page.name)
+            # A page that the balancer has never located may be a version that is not current.
+            version = page.version if page.located_at == -inf else 0
+            found = (await self._ask_balancer(page.name, (), version)).pages.get(page.name)
             if found is None or found.version != page.version:
                 raise replaced(page.name)
             found.check_available()
@@ -117,20 +143,22 @@ class LookupBatcher:
         if not asked.cancelled() and asked.exception() is None and isinstance(asked.result(), ClusterStatus):
             self._status, self._status_at = asked.result(), self._loop.time()
 
-    def _request(self, names: list[str]) -> Locate:
+    def _request(self, names: list[str], versions: list[int]) -> Locate:
         directory = self.directory
         avoid = directory.avoid(time.monotonic())
-        return Locate(names, directory.table, avoid, directory.place, with_records=True)
+        return Locate(names, directory.table, avoid, directory.place, with_records=True, versions=versions)
 
     def _flush(self) -> None:
         while self._batches and self._in_flight < _IN_FLIGHT_MAX:
             batch, locations = self._batches.popleft(), self.directory.locations
             names = [name for name, _, _ in batch.waiting] + list(batch.beside)
-            began = locations.begin(time.monotonic()) if locations is not None else None
+            versions = batch.versions if any(batch.versions) else []
+            began = locations.begin(time.monotonic()) if locations is not None and not versions else None
             answered = partial(self._answered, batch, names, began)
             self._in_flight += 1
             try:
-                self._calls.call(self._balancer, self._request(names), self._calls.patience_s, answered)
+                request = self._request(names, versions)
+                self._calls.call(self._balancer, request, self._calls.patience_s, answered)
             except DwsError as error:
                 self._loop.call_soon(answered, error)
 
@@ -163,6 +191,8 @@ class LookupBatcher:
         if len(reply.records) != len(names) - reply.pages.count(None):
             raise Unreachable(_UNEXPECTED)
         self.directory.learn(reply)
+        if self.local:
+            self.local.learn(reply)
         if self.directory.locations is not None and began is not None:
             self.directory.locations.learn(names, reply.pages, began)
         return reply

@@ -105,7 +105,7 @@ def test_the_longest_keys_can_be_deleted_in_one_request() -> None:
 def test_the_metadata_cache_is_bounded_in_bytes() -> None:
     extra = msgpack.encode({f"x-amz-meta-{number}": "ab" for number in range(150)})
 
-    async def locate(name: str) -> Lookup:
+    async def locate(name: str, needs_live_copy: bool) -> Lookup:
         record = Record(name, 1, bytes(16), 1, bytes(32), b"", "", 0.0, 1)
         return Lookup((name,), {name: LocatedPage(name, 1, 1, bytes(32), b"", [1], record)}, None)
 

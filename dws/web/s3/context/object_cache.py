@@ -16,13 +16,14 @@ from dws.client.download import replaced
 from dws.client.lookup import LocatedPage, Lookup
 from dws.primitives.cache import Section
 from dws.protocol.limits import KIB
-from dws.protocol.messages import Record, Revision, View
+from dws.protocol.messages import Record, Revision
 from dws.sdk.inputs.guessed_types import page_type
 from dws.tenancy.lifecycle import Candidate, age_start, expiry_of
 from dws.tenancy.records import Bucket, LifecycleRule
 from dws.web.base.content.conditional import http_date
 from dws.web.base.link import ClusterLink
 from dws.web.s3.context.locks import lock_headers
+from dws.web.s3.context.storage import listed_version
 from dws.web.s3.wire.expiration import expiration_header
 from dws.web.s3.wire.metadata import etag_of, stored_metadata
 from dws.web.s3.wire.storage_classes import restore_headers
@@ -56,7 +57,7 @@ class ObjectCache:
         if cached is not None and (VERSION_ID in cached.fields) == is_versioned:
             if cached.rules == rules and self._link.lease.covers((cached.lookup,)):
                 return cached
-        lookup = await self._link.lookups.locate(name)
+        lookup = await self._link.lookups.locate(name, needs_live_copy=False)
         if (page := lookup.pages.get(name)) is None:
             return None
         record = page.record
@@ -72,7 +73,7 @@ class ObjectCache:
         return cached
 
     async def _revision(self, page: LocatedPage) -> tuple[Revision, str]:
-        found = await self._link.client.find_version(page.name, page.version, View.LISTED)
+        found = await listed_version(self._link, self._link.client, page.name, page.version)
         if found is None:
             raise replaced(page.name)
         return found.revision, found.former_id

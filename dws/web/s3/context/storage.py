@@ -22,12 +22,13 @@ from dws.protocol.messages import (
     Revision,
     Span,
     Step,
+    Versions,
     View,
 )
 from dws.protocol.s3.checksums import ETAG
-from dws.sdk.paging import pages_of
+from dws.sdk.async_client import AsyncClient
+from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.transfers import Source
-from dws.sdk.version_calls import find_by_id
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.lifecycle import Candidate
 from dws.tenancy.records import ENABLED, Bucket
@@ -143,9 +144,8 @@ class Storage:
 
     async def listed_version(self, name: str, version: int | str) -> PageVersion | None:
         """Return a version or delete marker that S3 clients can see, or None."""
-        if version == LATEST:
-            return await self.client.find_version(name, view=View.LISTED)
-        return await find_by_id(self.client, name, format_id(version), View.LISTED)
+        version_id = "" if version == LATEST else format_id(version)
+        return await listed_version(self.link, self.client, name, version_id=version_id)
 
     async def require_object(self, bucket: Bucket, key: str, version: int | str = LATEST) -> StoredObject:
         """Return a version of an object. Raises S3Error if it is missing, or is a delete marker."""
@@ -238,6 +238,15 @@ class Storage:
     async def remove_below(self, prefix: str) -> None:
         async for listing in pages_of(self.client, prefix):
             await self.client.remove([record.name for record in listing.records])
+
+
+async def listed_version(
+    link: ClusterLink, client: AsyncClient, name: str, version: int = 0, version_id: str = ""
+) -> PageVersion | None:
+    """Return the version that S3 lists with this number or id, or else the latest. Raises DwsError."""
+    request = Versions(name, View.LISTED, 1, exact=True, version=version, version_id=version_id)
+    reply = link.lookups.local and link.lookups.local.versions(request)
+    return next(iter((reply or await versions_of(client, request).next()).versions), None)
 
 
 def new_version_headers(request: S3Request, version: int) -> list[tuple[str, str]]:

@@ -10,7 +10,8 @@ from typing import Final
 from dws.access.exposure import controls_access
 from dws.catalog.disk.catalog_reader import CatalogReader, change_times
 from dws.catalog.disk.findings import finding
-from dws.catalog.disk.freshness import NEVER, confirmed_at
+from dws.catalog.disk.freshness import NEVER, freshest
+from dws.client.local_reads import unlocated
 from dws.client.lookup import LocatedPage
 from dws.errors import Unavailable
 from dws.host.directory import HostDirectory
@@ -59,9 +60,8 @@ class HostState:
     async def refresh(self) -> None:
         """Take in every change that reached the disk before this call, and check that the state is usable."""
         called_at, lease = time.monotonic(), self._link.lease
-        folders = self._directory.balancer, self._directory.catalog_copy
         while True:
-            confirmed, folder = max((confirmed_at(it), it) for it in folders)
+            confirmed, folder = freshest(self._directory.balancer, self._directory.catalog_copy)
             if confirmed == NEVER:
                 raise Unavailable("this host has no complete catalog")
             # The host's own files are replaced by renames, which change the time of its directory.
@@ -93,10 +93,7 @@ class HostState:
                 continue
             if record.expires > now:
                 self._next_expiry = min(self._next_expiry, record.expires)
-            pages[record.name] = LocatedPage(
-                record.name, record.version, record.size, record.digest, record.list_digest,
-                [it.number for it in self.servers], record, restored_at=restored_at,
-            )  # fmt: skip
+            pages[record.name] = unlocated(record, [it.number for it in self.servers], restored_at)
         return pages
 
     def _load(self, catalog: CatalogReader) -> None:
