@@ -4,7 +4,6 @@ That catalog may lag behind the leader's, or have changes that the leader still 
 for a name only if the lease proves that the name has not changed since the older of those two states.
 """
 
-from collections.abc import Callable, Collection
 from math import inf
 from typing import Final, NoReturn
 
@@ -67,25 +66,16 @@ class LocalReads:
         """Return True if a new reply to the lookup of a missing page would let the catalog answer more."""
         return self._shown != self._lease.heard
 
-    def locate(
-        self, names: tuple[str, ...], servers: Collection[int], is_usable: Callable[[int], bool] | None,
-        now: float,
-    ) -> Lookup | None:  # fmt: skip
-        """Look up some names. Any of the `servers` may store a page that has no saved location.
-
-        With `is_usable`, each page must be stored by a server for which that function returns True.
-        """
+    def locate(self, names: tuple[str, ...], now: float) -> Lookup | None:
+        """Look up some names. A page's `holders` are its saved locations, which may be old or missing."""
         if (lookup := self._covered(names, now)) is None or self.local is None:
             return None
         catalog = self.local.catalog
         try:
             for name in names:
-                if (entry := catalog.current.get(name)) is None:
-                    continue
-                holders = catalog.groups.subgroup_of(name, entry.version).key.holders
-                if is_usable and not (holders := tuple(filter(is_usable, holders))):
-                    return None
-                lookup.pages[name] = unlocated(entry.record(name), [*(holders or servers)], entry.restored_at)
+                if (entry := catalog.current.get(name)) is not None:
+                    holders = list(catalog.groups.subgroup_of(name, entry.version).key.holders)
+                    lookup.pages[name] = unlocated(entry.record(name), holders, entry.restored_at)
         except _DAMAGE:
             return None
         return lookup

@@ -22,7 +22,7 @@ from typing import Final, Literal
 
 from dws.errors import Unavailable
 from dws.protocol.limits import KIB, MIB
-from dws.stores.disk.page_cache import read_cached
+from dws.stores.disk.page_cache import open_without_read_ahead, read_cached
 
 _log = logging.getLogger("dws.stores")
 
@@ -246,7 +246,7 @@ class WatchedLmdb:
                 if (path := self._find()) is None:
                     self._use(None)
                 elif self._file is None or not os.path.samestat(path.stat(), os.fstat(self._file.fileno())):
-                    self._use(FileIO(path))
+                    self._use(FileIO(open_without_read_ahead(path)))
             except OSError as error:
                 _log.debug("cannot open a store of this host: %s", error)
                 self._use(None)

@@ -182,7 +182,7 @@ PLANTED = {
         module="dws/client/local_reads.py",
         old="min(local.decision, shown.decision)",
         new="local.decision",
-        options=GATEWAYS,
+        scenario="slow-gateway",
     ),
     "linearizable/expired lease": Planted(
         description="A gateway reads its host's catalog after its lease has expired.",

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from copy import copy
 from functools import partial
-from math import inf
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -38,13 +37,13 @@ class LocalLookups(Protocol):
     def learn(self, reply: Located) -> None: ...
     def locate(self, names: tuple[str, ...], needs_live_copy: bool) -> Lookup | None: ...
     def versions(self, request: Versions) -> VersionList | None: ...
+    def close(self) -> None: ...
 
 
 class _Batch(Struct):
     """The lookups that share one request to the balancer."""
 
     waiting: list[tuple[str, tuple[str, ...], asyncio.Future[Lookup]]] = []
-    versions: list[int] = []
     beside: set[str] = set()
 
 
@@ -78,7 +77,7 @@ class LookupBatcher:
             return future
         return self._ask_balancer(name, beside)
 
-    def _ask_balancer(self, name: str, beside: tuple[str, ...], version: int = 0) -> "asyncio.Future[Lookup]":
+    def _ask_balancer(self, name: str, beside: tuple[str, ...]) -> "asyncio.Future[Lookup]":
         batches = self._batches
         if not batches and self._in_flight < _IN_FLIGHT_MAX:
             self._loop.call_soon(self._flush)
@@ -87,7 +86,6 @@ class LookupBatcher:
             batches.append(last := _Batch())
         future: asyncio.Future[Lookup] = self._loop.create_future()
         last.waiting.append((name, beside, future))
-        last.versions.append(version)
         last.beside.update(beside)
         return future
 
@@ -111,9 +109,7 @@ class LookupBatcher:
         if their list is older than `age_s`. Raises DwsError."""
         now = time.monotonic()
         if now - page.located_at > age_s:
-            # A page that the balancer has never located may be a version that is not current.
-            version = page.version if page.located_at == -inf else 0
-            found = (await self._ask_balancer(page.name, (), version)).pages.get(page.name)
+            found = (await self._ask_balancer(page.name, ())).pages.get(page.name)
             if found is None or found.version != page.version:
                 raise replaced(page.name)
             found.check_available()
@@ -143,22 +139,20 @@ class LookupBatcher:
         if not asked.cancelled() and asked.exception() is None and isinstance(asked.result(), ClusterStatus):
             self._status, self._status_at = asked.result(), self._loop.time()
 
-    def _request(self, names: list[str], versions: list[int]) -> Locate:
+    def _request(self, names: list[str]) -> Locate:
         directory = self.directory
         avoid = directory.avoid(time.monotonic())
-        return Locate(names, directory.table, avoid, directory.place, with_records=True, versions=versions)
+        return Locate(names, directory.table, avoid, directory.place, with_records=True)
 
     def _flush(self) -> None:
         while self._batches and self._in_flight < _IN_FLIGHT_MAX:
             batch, locations = self._batches.popleft(), self.directory.locations
             names = [name for name, _, _ in batch.waiting] + list(batch.beside)
-            versions = batch.versions if any(batch.versions) else []
-            began = locations.begin(time.monotonic()) if locations is not None and not versions else None
+            began = locations.begin(time.monotonic()) if locations is not None else None
             answered = partial(self._answered, batch, names, began)
             self._in_flight += 1
             try:
-                request = self._request(names, versions)
-                self._calls.call(self._balancer, request, self._calls.patience_s, answered)
+                self._calls.call(self._balancer, self._request(names), self._calls.patience_s, answered)
             except DwsError as error:
                 self._loop.call_soon(answered, error)
 

@@ -78,7 +78,7 @@ class Visit(SimpleRequest):
         else:
             holder.renew()
             holder.open_catalog()
-            if (lookup := holder.reads.locate(tuple(self._names), (), None, now)) is None:
+            if (lookup := holder.reads.locate(tuple(self._names), now)) is None:
                 return super().start(now)
             holder.counters["visits from the catalog"] += 1
             cached = [lookup] * len(self._names)

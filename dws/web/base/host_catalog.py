@@ -53,14 +53,17 @@ class HostCatalog:
         self._reads.learn(reply)
 
     def locate(self, names: tuple[str, ...], needs_live_copy: bool) -> Lookup | None:
-        servers, is_usable = self._link.calls.directory.servers, self._is_own if needs_live_copy else None
-        return self._reads.locate(names, servers, is_usable, self._refresh())
+        calls, lookup = self._link.calls, self._reads.locate(names, self._refresh())
+        for page in lookup.pages.values() if lookup else ():
+            # Only the balancer knows whether the servers of other hosts are alive.
+            is_here = not needs_live_copy or any(map(calls.data_directory, page.holders))
+            page.holders = page.holders or list(calls.directory.servers)
+            if not is_here and self._link.segments.read(page) is None:
+                return None
+        return lookup
 
     def versions(self, request: Versions) -> VersionList | None:
         return self._reads.versions(request, self._refresh())
-
-    def _is_own(self, server: int) -> bool:
-        return self._link.calls.data_directory(server) is not None
 
     def _find(self) -> Path | None:
         confirmed, folder = freshest(self._directory.balancer, self._directory.catalog_copy)

@@ -60,10 +60,10 @@ class ClusterLink:
         self._local_files = LocalFiles(self.calls.data_directory)
         self.fetcher = PageFetcher(self.runner, self.cache)
         self.transfers = Transfers(self.memory, settings.data, settings.processes)
-        self._segments = LocalSegments(self.calls.data_directory)
+        self.segments = LocalSegments(self.calls.data_directory)
         self.calls.directory.is_on_own_host = lambda server: self.calls.data_directory(server) is not None
         self.bodies = Bodies(
-            self.cache, self.lookups, self.fetcher, self._segments, self._local_files, self.transfers
+            self.cache, self.lookups, self.fetcher, self.segments, self._local_files, self.transfers
         )
         self.site_files = SiteFiles(self.cache, self.lease, self.lookups, self.bodies.uncached)
         self.snapshots = Snapshots(self.cache, self.lease, self.lookups, self.site_files)
@@ -88,7 +88,9 @@ class ClusterLink:
         self.uptime.close()
         self.balancers.close()
         self._local_files.close()
-        self._segments.close()
+        self.segments.close()
+        if self.lookups.local:
+            self.lookups.local.close()
         self.transfers.close()
         self.runner.close()
 
@@ -96,5 +98,5 @@ class ClusterLink:
         self._poll_timer = self.loop.call_later(POLL_EVERY_S, self._poll)
         self.balancers.poll(self.calls.cluster, now := time.monotonic())
         self._heap.tick(now)
-        self._segments.tick(now)
+        self.segments.tick(now)
         self._preemption.tick(now)

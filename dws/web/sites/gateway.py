@@ -44,6 +44,7 @@ from dws.web.base.auth.csrf import own_hosts
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.content.reasons import refuse
+from dws.web.base.host_catalog import HostCatalog
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import Process
 from dws.web.base.settings import ProcessSettings
@@ -160,6 +161,7 @@ class Gateway(Application):
 
         self.pipeline = make_pipeline(link, self.permission)
         if (host := link.host_directory) and host.gateway == settings.data:
+            link.lookups.local = HostCatalog(host, link)
             self.fallback = LastKnownFallback(host, link, self.apps, make_pipeline, self.relays.configure)
             self.pipeline.fallback = self.fallback.serve
         self._choices = ChoiceSampler(self._directory)

@@ -103,7 +103,8 @@ class Bodies:
 
     async def uncached(self, page: LocatedPage) -> bytes:
         """Return a whole page, for a caller that caches what it makes of it."""
-        return self._segments.read(page) or await self._fetcher.whole(page)
+        body = self._segments.read(page)
+        return body or await self._fetcher.whole(await self._lookups.replicas(page, _REPLICAS_AGE_S))
 
     def is_cheap(self, page: LocatedPage, compression: str) -> bool:
         """Return True if sending a page from memory adds so little to the process that it needs no pin."""

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dws.client.download import Replaced, replaced
+from dws.client.local_reads import unlocated
 from dws.client.lookup import LocatedPage, NotInSync
 from dws.errors import TryAgain, Unreachable
 from dws.protocol.messages import NULL_VERSION, Record, Span
@@ -99,7 +100,7 @@ class ObjectReader:
         await self._respond(request, found.record, fields, found.page)
 
     async def _read_version(self, request: S3Request, version: int | str) -> None:
-        """Send a version that may not be current. The balancer confirms each time that S3 still lists it."""
+        """Send a version that may not be current. Each request confirms that S3 still lists it."""
         settings = request.settings
         record, revision, former_id = await self._storage.require_object(settings, request.key, version)
         await self._respond(request, record, fields_of(record, revision, settings, former_id), None)
@@ -109,13 +110,18 @@ class ObjectReader:
     ) -> None:
         """Send an object. `page` is None if the version has not been located yet."""
         result, headers = _select(request, record, whole, page.restored_at if page else 0.0)
+        link = self._storage.link
         if request.method == "HEAD" or result.start == result.end:
             request.respond(result.status, headers)
         elif page is not None:
             await self._send(request, page, result, headers)
+        elif self._bodies.is_cheap(own := unlocated(record, [*link.calls.directory.servers]), "") and (
+            body := link.segments.read(own)
+        ):
+            self._send_body(request, own, result, headers, body, is_fetched=False)
         else:
             span = Span(record.name, record.version, result.start, result.end)
-            async with open_span(self._storage.link, span) as download:
+            async with open_span(link, span) as download:
                 await download.send(request.exchange, result.status, headers)
 
     async def _send(
@@ -138,6 +144,12 @@ class ObjectReader:
         body, is_fetched = self._bodies.cached(page, ""), False
         if body is None:
             body, is_fetched = await self._bodies.load(page, "")
+        self._send_body(request, page, result, headers, body, is_fetched=is_fetched)
+
+    def _send_body(
+        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers, body: bytes,
+        *, is_fetched: bool,
+    ) -> None:  # fmt: skip
         if not is_fetched and page.holders and (tally := self._reporters.tally_for(page.holders[0])):
             tally.visit(page.name, 1, result.end - result.start)
         request.exchange.response_bytes(result.status, headers, memoryview(body)[result.start : result.end])

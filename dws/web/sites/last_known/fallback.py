@@ -19,7 +19,6 @@ from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.auth.permission import Permission, authorization
 from dws.web.base.content.release_affinity import is_previewing, visitor_of
-from dws.web.base.host_catalog import HostCatalog
 from dws.web.base.link import ClusterLink
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.eager import EagerRun, run_eagerly
@@ -62,7 +61,6 @@ class LastKnownFallback:
         self._state = HostState(directory, link)
         self._known_link = last_known_link(link, self._state)
         self.pipeline = make_pipeline(self._known_link, self._known_link.permission())
-        self._catalog = link.lookups.local = HostCatalog(directory, link)
         self._detector = OutageDetector()
         self._recent: list[_Visit] = []
         self._overdue: list[_Visit] = []
@@ -70,7 +68,6 @@ class LastKnownFallback:
         self._failure_log = LimitedLog(_log, _WARN_EVERY_S)
 
     def close(self) -> None:
-        self._catalog.close()
         if self._timer is not None:
             self._timer.cancel()
 

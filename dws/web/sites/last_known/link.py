@@ -64,7 +64,7 @@ class _CatalogLookups(LookupBatcher):
         super().__init__(link.calls, link.balancer)
         self._state = state
 
-    def _ask_balancer(self, name: str, beside: tuple[str, ...], version: int = 0) -> "asyncio.Future[Lookup]":
+    def _ask_balancer(self, name: str, beside: tuple[str, ...]) -> "asyncio.Future[Lookup]":
         future: asyncio.Future[Lookup] = self._loop.create_future()
         future.set_result(Lookup(names := (name, *beside), self._state.pages(names), None))
         return future
