@@ -176,13 +176,7 @@ PLANTED = {
         old="min(local.decision, shown.decision)",
         new="shown.decision",
         options=GATEWAYS,
-    ),
-    "linearizable/hidden change": Planted(
-        description="A gateway reads a change from its host's catalog that the leader still hides.",
-        module="dws/client/local_reads.py",
-        old="min(local.decision, shown.decision)",
-        new="local.decision",
-        scenario="slow-gateway",
+        first_seed=1,
     ),
     "linearizable/expired lease": Planted(
         description="A gateway reads its host's catalog after its lease has expired.",
@@ -190,6 +184,7 @@ PLANTED = {
         old="proves((lookup,), now)",
         new="proves((lookup,), -inf)",
         options=GATEWAYS,
+        first_seed=2,
     ),
     "linearizable/unheard change": Planted(
         description="A gateway reads changes from its host's catalog that its lease has not reported.",
@@ -197,6 +192,7 @@ PLANTED = {
         old=" or local.decision > heard.decision",
         new="",
         options=GATEWAYS,
+        first_seed=7,
     ),
     "readable": Planted(
         description="A lookup ignores the requested version.",

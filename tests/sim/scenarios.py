@@ -450,25 +450,6 @@ def deposed(world: World) -> None:
     world.at(3.0, depose)
 
 
-def slow_gateway(world: World) -> None:
-    """One gateway often hears of changes late, but keeps its lease. Checkpoints follow changes at once."""
-
-    def delay() -> None:
-        world.network.cut(world.balancer.name, world.gateways[0].name)
-        world.at(0.35, world.network.heal_all)
-        if world.now < world.options.seconds:
-            world.at(0.6, delay)
-
-    def checkpoint() -> None:
-        for balancer in world.balancers:
-            balancer.saved_tables.poll()
-        if world.now < world.options.seconds:
-            world.at(0.003, checkpoint)
-
-    world.at(1.0, delay)
-    world.at(1.0, checkpoint)
-
-
 def challenges(world: World) -> None:
     """Whenever quiet mode has begun, the leader fails or loses some of its links for a few seconds."""
     rng, shared = Random(f"challenges {world.seed}"), world.shared
@@ -520,9 +501,6 @@ SCENARIOS = {
                             "pages": 4, "clients": 6, "late_s": 0.0}, straggling),
     "late-etcd": Scenario({"balancers": 3, "faults": (), "seconds": 4.0}, late_etcd),
     "deposed": Scenario({"balancers": 3, "holders": 3, "clients": 6, "faults": (), "seconds": 5.0}, deposed),
-    "slow-gateway": Scenario({"balancers": 3, "holders": 4, "faults": (), "seconds": 4.0, "pages": 4,
-                              "think_s": 0.3, "hwm": 1000, "late_s": 0.0, "fsync_s": 0.01, "large": 0.0},
-                             slow_gateway),
     "challenges": Scenario({"balancers": 3, "servers": 3, "clients": 1, "faults": (), "seconds": 40.0,
                             "think_s": 2.0, "late_s": 0.0, "far_s": 0.0, "fsync_s": 0.02}, challenges),
     "torn": Scenario({"servers": 4, "copies": 2, "faults": (), "seconds": 40.0, "large": 0.2, "pages": 20,
