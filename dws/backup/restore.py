@@ -4,6 +4,7 @@ Each put is conditional on the version seen during the comparison, so a concurre
 is never switched from its current release to an incomplete one.
 """
 
+import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -65,7 +66,9 @@ class Restore(Plan[_Batch]):
     def __init__(self, job: RestoreJob) -> None:
         super().__init__(BulkChange("restore", tuple(sorted(job.prefixes)) or ("/",), job.arguments))
         self.warn, self.audit = job.reporter.warn, ("restore", f"backup {job.backup}")
-        self.window = own_buffers().batches
+        # Batches that are stored together also end together, so others must be downloaded meanwhile.
+        self.window = 2 * own_buffers().batches
+        self._put_slots = threading.Semaphore(own_buffers().batches)
         self._job = job
         self._client = job.client
         job.archive.select(job.backup)
@@ -283,7 +286,8 @@ class Restore(Plan[_Batch]):
         if not pages:
             return {}
         try:
-            return self._put_sources(pages, sources, plan[0].entry.copies, atomic)
+            with self._put_slots:
+                return self._put_sources(pages, sources, plan[0].entry.copies, atomic)
         except WrongChecksum:
             plan[0].is_corrected = True
             return self._put(plan, atomic)

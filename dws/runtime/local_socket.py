@@ -1,7 +1,7 @@
-"""A web server's Unix socket, on which the gateways of its host skip encryption.
+"""A web server's Unix socket, on which the gateways and admin clients of its host skip encryption.
 
 The socket is in a directory that only its owner can open. Its name is random and new at every start, and a
-gateway learns that name from the server itself, so it cannot reach another server by mistake.
+sender learns that name from the server itself, so it cannot reach another server by mistake.
 """
 
 import errno

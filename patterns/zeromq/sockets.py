@@ -3,6 +3,7 @@
 Each socket belongs to one thread, and the code that creates a socket must close it.
 """
 
+import os
 import sys
 from typing import Final
 
@@ -86,6 +87,7 @@ class Monitor:
 
     def __init__(self, socket: "zmq.Socket[bytes]", also: int = 0) -> None:
         self._watched = socket
+        self._pid = os.getpid()
         self.socket: zmq.Socket[bytes] = socket.get_monitor_socket(
             zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | also
         )
@@ -105,8 +107,9 @@ class Monitor:
 
     def close(self) -> None:
         """Stop monitoring. Call this before closing the monitored socket."""
-        # libzmq's I/O thread blocks while the monitor's queue is full, and disable_monitor would wait for it.
-        if not self.socket.closed:
-            self.events()
-        self._watched.disable_monitor()
+        if os.getpid() == self._pid:  # in a forked process, reading the socket would never return
+            # libzmq's I/O thread blocks while the queue is full, and disable_monitor would wait for it.
+            if not self.socket.closed:
+                self.events()
+            self._watched.disable_monitor()
         self.socket.close(0)

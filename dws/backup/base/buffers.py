@@ -22,8 +22,10 @@ class Buffers(NamedTuple):
     Attributes:
         pack_bytes: The size from which a pack is uploaded.
         transfers: The number of packs that are uploaded, or of chunks that are downloaded, in the background.
-        group_bytes: The size of the small pages that are read from the cluster or a backup at once.
-        batches: The number of such groups, or of large pages, that are restored at the same time.
+        group_bytes: The size of the small pages that are read from the cluster at once.
+        batch_bytes: The size of the small pages that are read from a backup at once.
+        batches: The number of such batches, or of large pages, that a restore stores at the same time. As
+            many further batches are read meanwhile.
         index_bytes: The cache of the temporary index.
         blocks_bytes: A restore's cache of blocks with small pages.
         releases_memory: Whether freed memory goes back to the kernel after each pack. Keeping it is faster.
@@ -32,6 +34,7 @@ class Buffers(NamedTuple):
     pack_bytes: int
     transfers: int
     group_bytes: int
+    batch_bytes: int
     batches: int
     index_bytes: int
     blocks_bytes: int
@@ -44,6 +47,7 @@ def buffers_for(budget_bytes: int) -> Buffers:
         pack_bytes=eighth_bytes,
         transfers=max(1, min(budget_bytes // (32 * MIB), 3)),
         group_bytes=eighth_bytes,
+        batch_bytes=eighth_bytes // 2,
         batches=max(2, min(budget_bytes // (16 * MIB), 4)),
         index_bytes=budget_bytes // 16,
         blocks_bytes=min(budget_bytes // 2, 64 * MIB),
@@ -65,14 +69,14 @@ def in_batches(
 ) -> Iterator[list[_Item]]:
     """Split pages into batches that fit in memory and in one put, which has one copy count."""
     batch: list[_Item] = []
-    group_bytes, total_bytes, metadata_bytes, versions = own_buffers().group_bytes, 0, 0, 0
+    batch_bytes, total_bytes, metadata_bytes, versions = own_buffers().batch_bytes, 0, 0, 0
     for item in items:
         entry = entry_of(item)
         # A stream counts as too large for any batch, so that it is alone in its put.
-        size_bytes = entry.size if entry.size <= CHUNK_MAX_BYTES else group_bytes + 1
+        size_bytes = entry.size if entry.size <= CHUNK_MAX_BYTES else batch_bytes + 1
         record_bytes = len(entry.name.encode()) + len(pack_extra(entry.extra))
         total_bytes, metadata_bytes = total_bytes + size_bytes, metadata_bytes + record_bytes
-        is_full = total_bytes > group_bytes or metadata_bytes > BATCH_METADATA_MAX_BYTES
+        is_full = total_bytes > batch_bytes or metadata_bytes > BATCH_METADATA_MAX_BYTES
         is_full |= versions >= _BATCH_MAX_VERSIONS
         if batch and (is_full or len(batch) == BATCH_MAX_PAGES or entry_of(batch[0]).copies != entry.copies):
             yield batch

@@ -26,9 +26,11 @@ from dws.auth.keys import RotatingKey
 from dws.client.batching.caller import Caller
 from dws.client.operation import Directory, Operation
 from dws.errors import NotAllowed, TimedOut
-from dws.protocol.messages import encode
+from dws.protocol.limits import KIB
+from dws.protocol.messages import MalformedMessage, Read, decode_reply, encode
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
+from dws.sdk.transport.local_routes import OFFER_REQUEST, OFFER_TIMEOUT_S, PAGE_REQUESTS, LocalRoutes
 from dws.sdk.transport.trace_hooks import Observer, make_calls
 from dws.sdk.tunnel.choice import bridge_for
 from patterns.zeromq.calls import Calls
@@ -44,6 +46,8 @@ _LONGEST_WAIT_S: Final = 0.5
 _REPLIES_PER_ROUND: Final = 8
 #: A call that has no running operation this long after its deadline is failed.
 _LOST_S: Final = 5.0
+#: Only a fast transfer has pieces of this size, and only such a transfer gains from a Unix socket.
+_BULK_BYTES: Final = 256 * KIB
 
 #: Keeps the contexts and sockets of open runners from being garbage-collected. The collector finalizes a
 #: dropped client's parts in any order, and terminating a context before its sockets are closed hangs forever.
@@ -118,9 +122,11 @@ class Runner(Dispatcher):
         secure: Secure | None = None if key is None else lambda socket: key().secure(socket)
         if isinstance(key, RotatingKey):
             secure = key.secure
+        self._routes = LocalRoutes(key)
+        self._may_go_local = bridge is None and observer is None
         # Calls must not reference this object: a cycle would keep it alive until garbage collection.
         self._calls: Calls[PendingRequest] = make_calls(
-            self._context, rng.getrandbits(63), partial(_socket_changed, readiness), observer,
+            self._context, rng.getrandbits(63), partial(_socket_changed, readiness, self._routes), observer,
             secure, readiness.used, connect=bridge.connect if bridge else None,
         )  # fmt: skip
         self._outstanding: Counter[str] = Counter()
@@ -335,6 +341,8 @@ class Runner(Dispatcher):
             (_, _, endpoint), _, _ = received
             self._outstanding[endpoint] -= 1
             self._replied(*received)
+            if socket.closed:
+                return True
             # Skip the readability check if no reply is outstanding, which saves two system calls.
             if not self._outstanding[endpoint] or not is_readable(socket):
                 self._readiness.seen_empty(socket)
@@ -352,10 +360,30 @@ class Runner(Dispatcher):
 
     def _request(self, pending: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
         _, _, endpoint = pending
+        is_routed = type(message) in PAGE_REQUESTS and self._may_go_local
+        route = self._route(endpoint, message, data) if is_routed else endpoint
         self._outstanding[endpoint] += 1
-        self._calls.call(endpoint, encode(message), pending, time.monotonic() + timeout_s, data)
+        self._calls.call(route, encode(message), pending, time.monotonic() + timeout_s, data)
         # A send can consume the edge-triggered event of a reply that the polling thread is waiting for.
         self._wake_poller()
+
+    def _route(self, endpoint: str, message: Any, data: Any) -> str:
+        """Return the way to a web server. A bulk transfer asks the server for its Unix socket."""
+        # No thread polls between calls, so a connection may have ended unnoticed.
+        for link in [it for it in self._routes.links.values() if it.has_ended()]:
+            self._calls.drop(link.endpoint)
+        size_bytes = message.length if type(message) is Read else len(data or b"")
+        if size_bytes >= _BULK_BYTES and self._routes.should_ask(endpoint):
+            self._request((None, OFFER_REQUEST, endpoint), OFFER_REQUEST, OFFER_TIMEOUT_S)
+        return self._routes.route(endpoint, message)
+
+    def _replied(self, asked: PendingRequest, body: memoryview, frame: "zmq.Frame | None") -> None:
+        _, tag, endpoint = asked
+        if tag is not OFFER_REQUEST:
+            super()._replied(asked, body, frame)
+            return
+        with suppress(MalformedMessage):  # TCP stays in use
+            self._routes.take_offer(self._calls, endpoint, decode_reply(body))
 
     def _expire_requests(self, endpoint: str) -> None:
         self._calls.requester.hasten(lambda pending: pending[2] == endpoint)
@@ -375,8 +403,9 @@ def _drain_monitors(calls: Calls[PendingRequest], lock: "threading.RLock", closi
             calls.drain_monitors()
 
 
-def _socket_changed(readiness: Readiness, socket: Any, added: bool) -> None:
+def _socket_changed(readiness: Readiness, routes: LocalRoutes, socket: Any, added: bool) -> None:
     if added:
         readiness.add(socket, is_told=True)
     else:
         readiness.remove(socket)
+        routes.forget(socket)

@@ -40,7 +40,7 @@ def test_packing_stays_within_the_budget_of_a_small_host(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("sizes", "lengths"),
-    [([1] * 1001, [1000, 1]), ([3 * MIB] * 5, [2, 2, 1]), ([0, CHUNK_MAX_BYTES + 1, 0, 0], [1, 1, 2])],
+    [([1] * 1001, [1000, 1]), ([3 * MIB // 2] * 5, [2, 2, 1]), ([0, CHUNK_MAX_BYTES + 1, 0, 0], [1, 1, 2])],
 )
 def test_batches_of_a_restore_are_bounded_and_a_stream_is_alone(monkeypatch, sizes, lengths):
     monkeypatch.setattr(buffers, "own_budget", lambda: budget_for(GIB))

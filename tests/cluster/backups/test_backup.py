@@ -8,6 +8,8 @@ import pytest
 from blake3 import blake3
 
 from dws.backup.archive import Archive
+from dws.backup.base import buffers
+from dws.backup.restore import Restore
 from tests.cluster.backups.test_config_backup import dws, dws_json
 from tests.support.launcher.launch import NodeCluster
 from tests.support.waiting import until
@@ -167,3 +169,27 @@ def test_backup_saves_consistent_pages_during_concurrent_writes(running: NodeClu
             numbers[entry.name] = data[0]
         assert archive.end(backup).one_moment
         assert len({numbers[f"/{name}"] for name in range(5)}) == 1, "a put is there whole"
+
+
+def test_restore_reads_further_batches_while_its_puts_are_waiting(dws, running, monkeypatch):
+    pages = {f"/{number}": bytes([number]) * 1_000 for number in range(8)}
+    running.admin.put(pages)
+    dws("backup saved")
+    running.admin.remove(list(pages))
+    small = buffers.own_buffers()._replace(batch_bytes=1_000, batches=2)
+    monkeypatch.setattr(buffers, "buffers_for", lambda budget_bytes: small)
+    read, storing, source, put = [], [], Restore._source, Restore._put_sources
+
+    def slow_put(*arguments):
+        storing.append(None)
+        assert len(storing) <= small.batches
+        until(lambda: len(read) >= 2 * small.batches, "further batches are read")
+        try:
+            return put(*arguments)
+        finally:
+            storing.pop()
+
+    monkeypatch.setattr(Restore, "_source", lambda *arguments: read.append(None) or source(*arguments))
+    monkeypatch.setattr(Restore, "_put_sources", slow_put)
+    dws("restore saved")
+    assert running.admin.get_many(list(pages)) == pages

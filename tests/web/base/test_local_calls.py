@@ -1,8 +1,11 @@
-"""A gateway's choice between a web server's Unix socket and TCP, against real web server processes."""
+"""The choice between a web server's Unix socket and TCP, against real web server processes."""
 
 import asyncio
 import os
+import random
 import signal
+import time
+import warnings
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -14,10 +17,13 @@ from msgspec.structs import replace
 
 from dws.auth.keyring import Keyring, keyring_of
 from dws.auth.keys import ClusterKeys
-from dws.protocol.messages import NOT_HELD, Fetch, Fetched, Ping, Pong, Unstage
+from dws.client.operation import Operation, Send
+from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.messages import NOT_HELD, Fetch, Fetched, Ping, Pong, Read, Unstage
 from dws.runtime.endpoints import announced_endpoint, bind_in_a_row
 from dws.runtime.local_socket import PrivateDirectory
 from dws.sdk.transport.asyncio_rpc import LoopCalls
+from dws.sdk.transport.thread_runner import Runner
 from dws.web.base.local_calls import LocalCalls
 from patterns.address import Address
 from patterns.zeromq.curve import dial_unencrypted
@@ -116,6 +122,50 @@ def test_gateway_follows_a_killed_server_to_its_new_socket(tmp_path, keys, has_k
     assert not os.listdir(tmp_path / "socket")
 
 
+class OneRequest(Operation):
+    """Sends a message to web server 1, and finishes with the reply."""
+
+    def __init__(self, runner, message):
+        super().__init__(runner.directory, time.monotonic() + TIMEOUT_S)
+        self.message = message
+
+    def start(self, now):
+        return [Send(1, self.message, None, TIMEOUT_S)]
+
+    def answered(self, tag, message, data, now):
+        self.finish(message)
+        return []
+
+    def unanswered(self, tag, now):
+        raise AssertionError("the request was lost")
+
+
+@pytest.mark.slow
+def test_client_uses_the_unix_socket_for_bulk_data_and_follows_a_restarted_server(tmp_path, keys):
+    def is_local_after(message):
+        runner.run(OneRequest(runner, message))
+        return runner._routes.route(endpoint, FETCH).startswith("ipc")
+
+    key, port = KEYS.client("admin", NOW), 0
+    with closing(Runner("tcp://127.0.0.1:1", None, random.Random(1), key=lambda: key)) as runner:
+        for _ in range(2):
+            with web_server(tmp_path, keys, "--port", str(port)) as (process, endpoint):
+                port, runner.directory.servers[1] = Address.parse(endpoint).port, Mock(endpoint=endpoint)
+                assert not any(is_local_after(FETCH) for _ in range(3))
+                until(lambda: is_local_after(Read("/missing", 1, 0, CHUNK_BYTES)), "the Unix socket")
+                with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                    if not (child := os.fork()):
+                        try:
+                            runner.close()
+                            os._exit(0)
+                        finally:
+                            os._exit(1)
+                assert os.waitpid(child, 0)[1] == 0
+                assert runner.run(OneRequest(runner, FETCH)) == Fetched([NOT_HELD])
+                process.kill()
+                process.wait(TIMEOUT_S)
+
+
 @pytest.mark.parametrize(
     "alter",
     [
@@ -133,7 +183,7 @@ def test_unusable_offer_leaves_the_gateway_on_tcp(keys, endpoint, alter):
             calls._on_offer = lambda server, reply: on_offer(server, alter(offer))
             # The offer's reply precedes this one.
             assert await calls.ask(endpoint, FETCH, TIMEOUT_S) == Fetched([NOT_HELD])
-            while calls._connections:
+            while calls._routes.links:
                 await calls.ask(endpoint, FETCH, TIMEOUT_S)
             assert calls.route(endpoint, FETCH) == endpoint
 
