@@ -13,36 +13,55 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from loadgen.bench import table
-from loadgen.bench.callers import CALLER_STAGES
+from loadgen.bench.callers import measure_callers, measure_weed
 from loadgen.bench.everyday.command_jobs import COMMAND_JOB_STAGES
 from loadgen.bench.everyday.s3_jobs import S3_JOB_STAGES
 from loadgen.bench.everyday.web_jobs import WEB_JOB_STAGES
 from loadgen.bench.figures import Result, conclude
-from loadgen.bench.long_tail import LONG_TAIL_STAGES
-from loadgen.bench.one_host.backups import BACKUP_STAGES
-from loadgen.bench.one_host.bulk_changes import BULK_STAGES
-from loadgen.bench.one_host.busy_host import BUSY_HOST_STAGES
-from loadgen.bench.one_host.cold_disk import COLD_JOB_STAGES
-from loadgen.bench.one_host.cold_visitors import COLD_VISITOR_STAGES
-from loadgen.bench.one_host.crowds import CROWD_STAGES
-from loadgen.bench.one_host.imports import IMPORT_STAGES
-from loadgen.bench.one_host.laptop import LAPTOP_STAGES
+from loadgen.bench.long_tail import measure_long_tail
+from loadgen.bench.one_host import backups
+from loadgen.bench.one_host.bulk_changes import measure_bulk_changes
+from loadgen.bench.one_host.busy_host import measure_busy_host
+from loadgen.bench.one_host.cold_disk import measure_cold_jobs
+from loadgen.bench.one_host.cold_visitors import measure_cold_visitors
+from loadgen.bench.one_host.crowds import measure_crowds, measure_idle_memory
+from loadgen.bench.one_host.imports import measure_import
+from loadgen.bench.one_host.laptop import measure_laptop
 from loadgen.bench.one_host.many_files import MANY_FILES_STAGES
-from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
-from loadgen.bench.one_host.proxies import PROXY_STAGES
+from loadgen.bench.one_host.page_loads import measure_page_loads
+from loadgen.bench.one_host.proxies import measure_proxies
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine
-from loadgen.bench.stages import measure_round
-from loadgen.bench.three_hosts.idle import IDLE_HOST_STAGES
-from loadgen.bench.three_hosts.stage import THREE_HOST_STAGES
+from loadgen.bench.stages import Stages, measure_round
+from loadgen.bench.three_hosts.idle import measure_idle_hosts
+from loadgen.bench.three_hosts.stage import measure_three_hosts
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 
-ALL_STAGES: Final = (
-    *CALLER_STAGES, *LONG_TAIL_STAGES, *PAGE_LOAD_STAGES, *S3_JOB_STAGES, *COMMAND_JOB_STAGES,
-    *WEB_JOB_STAGES, *BACKUP_STAGES,
-    *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
-    *MANY_FILES_STAGES, *PROXY_STAGES, *COLD_JOB_STAGES, *COLD_VISITOR_STAGES, *IDLE_HOST_STAGES,
-)  # fmt: skip
+ALL_STAGES: Final[Stages] = (
+    (table.CALLERS, measure_callers),
+    (table.WEED, measure_weed),
+    (table.LONG_TAIL, measure_long_tail),
+    (table.PAGE_LOADS, measure_page_loads),
+    *S3_JOB_STAGES,
+    *COMMAND_JOB_STAGES,
+    *WEB_JOB_STAGES,
+    (table.BACKUP_PAGES, backups.measure_small_pages),
+    (table.BACKUP_MIXED, backups.measure_mixed_files),
+    (table.BACKUP_MEMORY, backups.measure_memory),
+    (table.DISTANT_RESTORE, backups.measure_distant_restore),
+    (table.IDLE_MEMORY, measure_idle_memory),
+    (table.SLOW_CROWDS, measure_crowds),
+    (table.BUSY_HOST, measure_busy_host),
+    (table.BULK, measure_bulk_changes),
+    (table.LAPTOP, measure_laptop),
+    (table.IMPORT, measure_import),
+    (table.THREE_HOSTS, measure_three_hosts),
+    *MANY_FILES_STAGES,
+    (table.PROXIES, measure_proxies),
+    (table.COLD_JOBS, measure_cold_jobs),
+    (table.COLD_VISITORS, measure_cold_visitors),
+    (table.IDLE_HOSTS, measure_idle_hosts),
+)
 
 
 class Options(Struct, frozen=True, kw_only=True):

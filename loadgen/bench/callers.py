@@ -16,7 +16,6 @@ from loadgen.bench import table
 from loadgen.bench.driver import TASKS, Done, Job, page_names
 from loadgen.bench.peers import SeaweedFS, output_of
 from loadgen.bench.run import Run
-from loadgen.bench.stages import Stages
 from loadgen.clients import environment
 from patterns.zeromq import interrupts
 
@@ -72,6 +71,3 @@ def _weed_benchmark(run: Run, weed: SeaweedFS, operation: str, guessed_rate: flo
     with run.watched():
         found = weed.benchmark(operation, max(500, round(rate * run.seconds)), run.sizes.page_bytes, TASKS)
     run.note(key, found.requests_per_s, found.failed)
-
-
-CALLER_STAGES: Final[Stages] = ((tuple(table.CALLERS), measure_callers), (tuple(table.WEED), measure_weed))

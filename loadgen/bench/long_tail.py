@@ -10,14 +10,12 @@ from urllib.parse import urlsplit
 
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import KIB
-from loadgen.bench import table
 from loadgen.bench.checked_requests import get, send
 from loadgen.bench.comparison import CONNECTIONS, Sender, compare
 from loadgen.bench.one_host.servers import DwsHost
 from loadgen.bench.peers import Nginx
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_files
-from loadgen.bench.stages import Stages
 from loadgen.bench.traffic import Browsers, draw_evenly
 from patterns.zeromq import interrupts
 
@@ -75,6 +73,3 @@ def measure_long_tail(run: Run, directory: Path) -> None:
             # A count and not a duration, so that a slow server's cache is as full as a fast server's.
             sender.send(CONNECTIONS, len(paths))
         compare(run, senders)
-
-
-LONG_TAIL_STAGES: Final[Stages] = ((tuple(table.LONG_TAIL), measure_long_tail),)

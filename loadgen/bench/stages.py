@@ -5,8 +5,7 @@ Each stage starts its own servers with fresh data, and stops them before the nex
 
 import os
 import shutil
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from dws.errors import DwsError
@@ -15,7 +14,7 @@ from loadgen.bench.peers import Missing
 from loadgen.bench.run import Run
 
 #: Of each stage the keys, and what measures them in a directory.
-Stages = Sequence[tuple[Sequence[str], Callable[[Run, Path], None]]]
+Stages = Sequence[tuple[Collection[str], Callable[[Run, Path], None]]]
 
 
 def measure_round(run: Run, stages: Stages) -> None:
@@ -24,21 +23,13 @@ def measure_round(run: Run, stages: Stages) -> None:
         wanted = [key for key in keys if key in run.keys]
         if not wanted:
             continue
-        with in_a_place(run) as place:
-            try:
-                stage(run, place)
-            except (Missing, DwsError, DriverFailed) as error:
-                run.lacks(wanted, str(error))
-
-
-@contextmanager
-def in_a_place(run: Run) -> Iterator[Path]:
-    """A directory for one stage, removed at its end."""
-    place = run.directory / "stage"
-    place.mkdir()
-    try:
-        yield place
-    finally:
-        shutil.rmtree(place, ignore_errors=True)
-        # What this stage wrote is not to be written while the next one is measured.
-        os.sync()
+        place = run.directory / "stage"
+        place.mkdir()
+        try:
+            stage(run, place)
+        except (Missing, DwsError, DriverFailed) as error:
+            run.lacks(wanted, str(error))
+        finally:
+            shutil.rmtree(place, ignore_errors=True)
+            # What this stage wrote is not to be written while the next one is measured.
+            os.sync()

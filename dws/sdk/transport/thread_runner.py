@@ -382,7 +382,7 @@ class Runner(Dispatcher):
         if tag is not OFFER_REQUEST:
             super()._replied(asked, body, frame)
             return
-        with suppress(MalformedMessage):  # TCP stays in use
+        with suppress(*MalformedMessage):  # TCP stays in use
             self._routes.take_offer(self._calls, endpoint, decode_reply(body))
 
     def _expire_requests(self, endpoint: str) -> None:

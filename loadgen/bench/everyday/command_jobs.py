@@ -81,5 +81,5 @@ def _measure(side: str, run: Run, directory: Path) -> None:
 
 
 COMMAND_JOB_STAGES: Final[Stages] = tuple(
-    (tuple(rows), partial(_measure, side)) for side, rows in table.EVERYDAY_ROWS["commands"].items()
+    (rows, partial(_measure, side)) for side, rows in table.EVERYDAY_ROWS["commands"].items()
 )

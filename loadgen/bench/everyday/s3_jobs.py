@@ -141,7 +141,7 @@ def _measure(jobs: Callable[[Trial, Bucket], None], side: str, run: Run, directo
 
 _PARTS: Final = {"objects": _objects, "large": _large_objects, "versions": _versions, "listings": _listings}
 S3_JOB_STAGES: Final[Stages] = tuple(
-    (tuple(rows), partial(_measure, jobs, side))
+    (rows, partial(_measure, jobs, side))
     for part, jobs in _PARTS.items()
     for side, rows in table.EVERYDAY_ROWS[part].items()
 )

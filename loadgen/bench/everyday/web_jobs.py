@@ -141,5 +141,5 @@ def _measure(side: str, run: Run, directory: Path) -> None:
 
 
 WEB_JOB_STAGES: Final[Stages] = tuple(
-    (tuple(rows), partial(_measure, side)) for side, rows in table.EVERYDAY_ROWS["web"].items()
+    (rows, partial(_measure, side)) for side, rows in table.EVERYDAY_ROWS["web"].items()
 )

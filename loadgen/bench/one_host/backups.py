@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import dws
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
-from loadgen.bench import bucket, table
+from loadgen.bench import bucket
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.commands import measure_command
@@ -20,7 +20,6 @@ from loadgen.bench.one_host.servers import DWS, DwsHost, MinIO, s3_environment
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import read_html, write_files, write_random
-from loadgen.bench.stages import Stages
 from loadgen.drill.relay import Relay
 from patterns.zeromq import interrupts
 
@@ -207,11 +206,3 @@ def measure_memory(run: Run, directory: Path) -> None:
             testbed.output_of(*DWS, "put", str(file), "--to", f"/{size}/")
             file.unlink()
             run.note(f"backup-{size}", testbed.back_up().memory_mb)
-
-
-BACKUP_STAGES: Final[Stages] = (
-    (tuple(table.BACKUP_PAGES), measure_small_pages),
-    (tuple(table.BACKUP_MIXED), measure_mixed_files),
-    (tuple(table.BACKUP_MEMORY), measure_memory),
-    (tuple(table.DISTANT_RESTORE), measure_distant_restore),
-)

@@ -7,12 +7,10 @@ from typing import Final
 
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB
-from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.commands import time_command
 from loadgen.bench.one_host.servers import DWS, DwsHost, private_environment
 from loadgen.bench.run import Run
-from loadgen.bench.stages import Stages
 from patterns.zeromq import interrupts
 
 _BUCKET: Final = "bench"
@@ -54,6 +52,3 @@ def measure_bulk_changes(run: Run, directory: Path) -> None:
             if _digests(host, folder) != (files if folder else {}):
                 raise DriverFailed(f"after dws {command}, the bucket does not have the expected files")
             run.note(f"bulk-{command}", elapsed_s)
-
-
-BULK_STAGES: Final[Stages] = ((tuple(table.BULK), measure_bulk_changes),)

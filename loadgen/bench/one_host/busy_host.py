@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import KIB
-from loadgen.bench import bucket, table
+from loadgen.bench import bucket
 from loadgen.bench.checked_requests import get, p99_ms, send
 from loadgen.bench.one_host.people import PHOTO_BYTES
 from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
@@ -19,7 +19,6 @@ from loadgen.bench.one_host.side_by_side import side_by_side
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
-from loadgen.bench.stages import Stages
 
 _BUCKET: Final = f"s3://{bucket.NAME}"
 _VISITORS: Final = 50
@@ -76,6 +75,3 @@ def _p99_ms_during(job: Callable[[], object], url: str, images: Sequence[Path]) 
         responses = send(url, requests, _VISITORS, every_s=_REQUEST_EVERY_S / _VISITORS, is_over=running.done)
         running.result()
     return p99_ms(responses)
-
-
-BUSY_HOST_STAGES: Final[Stages] = ((tuple(table.BUSY_HOST), measure_busy_host),)

@@ -10,7 +10,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from dws.protocol.limits import KIB, MIB
-from loadgen.bench import bucket, table
+from loadgen.bench import bucket
 from loadgen.bench.checked_requests import get, time_requests
 from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
 from loadgen.bench.one_host.side_by_side import Side, side_by_side
@@ -18,7 +18,6 @@ from loadgen.bench.one_host.slow_disk import slow_disk
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
-from loadgen.bench.stages import Stages
 
 DELAY_MS: Final = 5
 _PAGE_IMAGES: Final = 40
@@ -122,6 +121,3 @@ def _read_ranges(files: Sequence[Path], count: int, side: Side) -> float:
             content = os.pread(file.fileno(), _RANGE_BYTES, start)
             requests.append(signer.request("GET", key, headers=headers, expected=content, status=206))
     return time_requests(signer.url, requests, _RANGE_CONNECTIONS)
-
-
-COLD_JOB_STAGES: Final[Stages] = ((tuple(table.COLD_JOBS), measure_cold_jobs),)

@@ -9,7 +9,6 @@ from typing import Final
 
 import dws
 from dws.protocol.config import Config
-from loadgen.bench import table
 from loadgen.bench.checked_requests import get, p99_ms, send
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.cold_disk import DELAY_MS, LARGE, SITE
@@ -18,7 +17,6 @@ from loadgen.bench.one_host.servers import DWS, DwsHost, private_environment
 from loadgen.bench.one_host.slow_disk import SlowDisk, slow_disk
 from loadgen.bench.peers import output_of
 from loadgen.bench.run import Run
-from loadgen.bench.stages import Stages
 
 _CONNECTIONS: Final = 20
 _REQUEST_EVERY_S: Final = 0.01
@@ -112,6 +110,3 @@ def measure_cold_visitors(run: Run, directory: Path) -> None:
         if run.wants("cold-scrub"):
             with host.client(PATIENCE_S) as client:
                 phases.measure_scrub(client)
-
-
-COLD_VISITOR_STAGES: Final[Stages] = ((tuple(table.COLD_VISITORS), measure_cold_visitors),)

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Sequence
 from pathlib import Path
-from typing import Final
 
 from dws.protocol.limits import MIB
 from loadgen.bench import table
@@ -13,7 +12,6 @@ from loadgen.bench.one_host.side_by_side import Side, side_by_side
 from loadgen.bench.process_usage import family_memory, peak_family_memory
 from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import write_files
-from loadgen.bench.stages import Stages
 from patterns.zeromq import interrupts
 
 
@@ -53,9 +51,3 @@ def measure_idle_memory(run: Run, directory: Path) -> None:
         interrupts.sleep(run.seconds)
         for side in sides:
             run.note(f"{side.name}-idle", family_memory(side.processes).total() / MIB)
-
-
-CROWD_STAGES: Final[Stages] = (
-    (tuple(table.IDLE_MEMORY), measure_idle_memory),
-    (tuple(table.SLOW_CROWDS), measure_crowds),
-)

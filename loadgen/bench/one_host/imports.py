@@ -18,7 +18,6 @@ from loadgen.bench.one_host.servers import DWS, DwsHost, MinIO, mc_alias, s3_env
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
-from loadgen.bench.stages import Stages
 
 _BUCKET: Final = "moved"
 _IMPORT: Final = (*DWS, "import", f"s3://{_BUCKET}", "--yes")
@@ -88,6 +87,3 @@ def measure_import(run: Run, directory: Path) -> None:
             shutil.rmtree(directory / side)
             for key, figure in figures.items():
                 run.note(key, figure)
-
-
-IMPORT_STAGES: Final[Stages] = ((tuple(table.IMPORT), measure_import),)

@@ -13,7 +13,6 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dws.protocol.limits import MIB
-from loadgen.bench import table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.commands import time_command
@@ -22,7 +21,6 @@ from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_random_files
-from loadgen.bench.stages import Stages
 from loadgen.drill.relay import Relay
 
 _ROUND_TRIP_S: Final = 0.05
@@ -130,6 +128,3 @@ def measure_laptop(run: Run, directory: Path) -> None:
         environment = _environment(host, line, certificate[0], directory)
         _measure_listings(run, host, environment)
         _measure_transfers(run, host, environment, directory / "files")
-
-
-LAPTOP_STAGES: Final[Stages] = ((tuple(table.LAPTOP), measure_laptop),)

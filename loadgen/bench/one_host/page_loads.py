@@ -25,7 +25,6 @@ from loadgen.bench.one_host.servers import LOOPBACK, Caddy, Certificate, DwsHost
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_files
-from loadgen.bench.stages import Stages
 from loadgen.drill.relay import Relay
 
 _IMAGES: Final = 80
@@ -138,6 +137,3 @@ def measure_page_loads(run: Run, directory: Path) -> None:
     run.result.versions["Chromium"] = browser.version
     for key in filter(run.wants, table.PAGE_LOADS):
         run.note(key, median(times_ms[key]))
-
-
-PAGE_LOAD_STAGES: Final[Stages] = ((tuple(table.PAGE_LOADS), measure_page_loads),)

@@ -51,8 +51,6 @@ class Crowd(NamedTuple):
 VIEWERS: Final = Crowd(300, 125_000, 15)
 MANY_VIEWERS: Final = VIEWERS._replace(people=2_000)
 PHONES: Final = Crowd(100, 250_000, 40)
-#: Ten uploads share a line of 2 Mbit/s.
-THIN_LINE: Final = Crowd(10, 25_000, 100)
 
 
 class CrowdResult(NamedTuple):

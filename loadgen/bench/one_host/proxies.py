@@ -12,7 +12,6 @@ from statistics import median
 from typing import Final
 
 from dws.protocol.limits import MIB
-from loadgen.bench import table
 from loadgen.bench.checked_requests import get, head, send
 from loadgen.bench.comparison import CONNECTIONS, Sender, compare, in_turn, turn_count
 from loadgen.bench.driving import DriverFailed
@@ -22,7 +21,6 @@ from loadgen.bench.process_usage import family_cpu_s, family_memory
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_random
-from loadgen.bench.stages import Stages
 from loadgen.bench.traffic import Traffic
 from patterns.zeromq import interrupts
 
@@ -197,6 +195,3 @@ def measure_proxies(run: Run, directory: Path) -> None:
             _measure_site(run, host, visitors["host"], directory)
     for key in filter(run.wants, samples):
         run.note(key, median(samples[key]))
-
-
-PROXY_STAGES: Final[Stages] = ((tuple(table.PROXIES), measure_proxies),)

@@ -7,11 +7,9 @@ from typing import Final
 
 import psutil
 
-from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.peers import Missing
 from loadgen.bench.run import Run
-from loadgen.bench.stages import Stages
 from loadgen.bench.three_hosts.clusters import HOSTS, Cluster, DwsCluster
 from loadgen.bench.three_hosts.host_loss import bucket_at, lose_leader
 from loadgen.drill.lan import Lan
@@ -62,6 +60,3 @@ def measure_idle_hosts(run: Run, directory: Path) -> None:
                 run.note(f"hosts-{row}", value)
     except NotPossible as error:
         raise Missing(str(error)) from error
-
-
-IDLE_HOST_STAGES: Final[Stages] = ((tuple(table.IDLE_HOSTS), measure_idle_hosts),)

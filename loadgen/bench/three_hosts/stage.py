@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
-from loadgen.bench import bucket, table
+from loadgen.bench import bucket
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.commands import time_command
@@ -19,7 +19,6 @@ from loadgen.bench.peers import Missing, find
 from loadgen.bench.process_usage import family_memory, peak_family_memory
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
-from loadgen.bench.stages import Stages
 from loadgen.bench.three_hosts.clusters import HOSTS, Cluster, DwsCluster, MinIOCluster
 from loadgen.bench.three_hosts.host_loss import lose_leader
 from loadgen.drill.lan import Lan
@@ -107,6 +106,3 @@ def measure_three_hosts(run: Run, directory: Path) -> None:
                     run.note(f"{side}3-{row}", value)
         except NotPossible as error:
             raise Missing(str(error)) from error
-
-
-THREE_HOST_STAGES: Final[Stages] = ((tuple(table.THREE_HOSTS), measure_three_hosts),)

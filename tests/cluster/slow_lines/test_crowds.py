@@ -22,7 +22,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.limits import MIB
 from dws.runtime.cgroups import kills_in
 from loadgen.bench.bucket import Bucket
-from loadgen.bench.one_host.people import PHONES, THIN_LINE, VIEWERS, Gallery, Viewers, upload_photos
+from loadgen.bench.one_host.people import PHONES, VIEWERS, Crowd, Gallery, Viewers, upload_photos
 from loadgen.bench.process_usage import peak_family_memory
 from loadgen.bench.self_signed import self_signed
 from tests.cluster.slow_lines.http2_viewer import http2_download
@@ -36,6 +36,8 @@ from tests.web.sites.protocols import HTTP2, connect, flags_for
 
 pytestmark = pytest.mark.slow
 
+#: Ten uploads share a line of 2 Mbit/s.
+THIN_LINE = Crowd(10, 25_000, 100)
 LIMIT_BYTES = 512_000_000
 PUT_ALL_AT_ONCE = """
 const [urls, sizeBytes] = arguments, body = new Blob([new Uint8Array(sizeBytes)]);

@@ -124,8 +124,8 @@ def test_a_missing_peer_is_named_and_the_others_are_measured(
     result = Result(Machine(2, "", "", 0.0), 0.2, 0, {}, [table.series_of(key) for key in keys])
     said: list[str] = []
     run = Run(result, keys, tmp_path, SMALL, said.append)
-    stages.measure_round(run, callers.CALLER_STAGES)
-    stages.measure_round(run, callers.CALLER_STAGES)
+    stages.measure_round(run, ALL_STAGES)
+    stages.measure_round(run, ALL_STAGES)
     assert result.missing == ["weed (conda-forge package seaweedfs)"]
     ours, write, read = result.series
     assert len(ours.rates) == 2 and not write.rates

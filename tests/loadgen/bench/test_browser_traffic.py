@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from loadgen.bench import table
+from loadgen.bench.bench import ALL_STAGES
 from loadgen.bench.comparison import Sender
 from loadgen.bench.figures import Machine, Result
-from loadgen.bench.one_host.backups import BACKUP_STAGES
 from loadgen.bench.run import SMALL, Run
 from loadgen.bench.stages import measure_round
 from loadgen.bench.traffic import VISITORS, Browsers, Traffic, draw_by_zipf, draw_evenly
@@ -72,7 +72,7 @@ def test_cookies_and_referrers_vary() -> None:
 def test_without_a_site_the_rows_are_skipped_with_a_remedy(tmp_path: Path) -> None:
     keys = ["backup-first", "backup-next"]
     result = Result(Machine(2, "", "", 0.0), 1, 0, {}, [table.series_of(key) for key in keys])
-    measure_round(Run(result, keys, tmp_path, SMALL, print, tmp_path / "none"), BACKUP_STAGES)
+    measure_round(Run(result, keys, tmp_path, SMALL, print, tmp_path / "none"), ALL_STAGES)
     [message] = result.missing
     assert "python3.11-doc" in message and "--site" in message
     assert not any(series.rates for series in result.series)
