@@ -34,7 +34,7 @@ export function signOutAfterUploads() {
   const stored = () => `${queue.items.filter(item => item.state === "done").length.toLocaleString("en")} of ${files(queue.items.length)}`;
   if (!unfinished().length) return signOut();
   openDialog("Sign out and stop uploading?", {
-    body: el("p", {}, `So far, ${stored()} have been uploaded. If you sign out now, the others are not.`),
+    body: el("p", {}, `You have uploaded ${stored()} so far. Signing out cancels the rest.`),
     submit: "Stop and sign out", cancel: "Stay signed in", isDestructive: true,
     run: () => {
       const names = unfinished().map(item => item.name);
