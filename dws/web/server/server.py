@@ -23,7 +23,6 @@ from weakref import WeakSet
 
 from dws.auth.tls_pair import server_context
 from dws.errors import ConfigError, Refused
-from dws.protocol.limits import KIB
 from dws.runtime.keepalive import keep_alive
 from dws.runtime.listener_store import take_inherited
 from dws.runtime.prefork import DRAIN_S
@@ -33,17 +32,13 @@ from dws.web.server.handover.bulk_worker import BulkWorker
 from dws.web.server.handover.channel import Peer
 from dws.web.server.nghttp2 import api as nghttp2
 from dws.web.server.service import HttpService
+from dws.web.server.writer import TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES
 from patterns.address import Address, plain_host
 from patterns.zeromq.resolver import bind_address
 
 _log = logging.getLogger("dws.http.server")
 
 _BACKLOG: Final = 1024
-#: The unsent bytes that the kernel may hold for a client. By default it takes megabytes, which count towards
-#: a container's memory, and behind which the other responses of an HTTP/2 connection would wait.
-_UNSENT_MAX_BYTES: Final = 64 * KIB
-#: From linux/tcp.h. Pythons that were built for an old C library, such as conda-forge's, lack this name.
-_TCP_NOTSENT_LOWAT: Final = 25
 #: File descriptors reserved for uses other than connections and the page files sent on them.
 _RESERVED_FILES: Final = 256
 _TRIES: Final = 50
@@ -338,7 +333,7 @@ class _Intake:
             if is_new and self._bulk is not None and await self._bulk.offer(service.label, client, peer):
                 return
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            client.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_MAX_BYTES)
+            client.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES)
             connection = Connection(service, client.fileno(), *peer)
             await self._loop.connect_accepted_socket(lambda: connection, client)
         except OSError as error:

@@ -9,6 +9,8 @@ import fcntl
 import sys
 import termios
 from collections import deque
+from contextlib import suppress
+from socket import IPPROTO_TCP
 from typing import Final, Protocol
 
 from dws.primitives.minimum_rate import PAUSE_MAX_S, MinimumRate
@@ -21,6 +23,13 @@ PIECE_BYTES: Final = 64 * KIB
 #: A client that takes this much between two ticks gets larger pieces, which save CPU time.
 _FAST_CLIENT_BYTES: Final = 2 * MIB
 _LARGE_PIECE_BYTES: Final = 256 * KIB
+#: The unsent bytes that the kernel may hold for a client. By default it takes megabytes, which count towards
+#: a container's memory, and behind which the other responses of an HTTP/2 connection would wait.
+UNSENT_MAX_BYTES: Final = 64 * KIB
+#: The limit for sendfile to a fast client, which copies nothing. The process then wakes up less often.
+_FAST_UNSENT_MAX_BYTES: Final = MIB
+#: From linux/tcp.h. Pythons that were built for an old C library, such as conda-forge's, lack this name.
+TCP_NOTSENT_LOWAT: Final = 25
 #: The bytes sent to one client before yielding to other connections.
 _TURN_BYTES: Final = 2 * MIB
 #: The bytes that are copied for a full socket, only so that the transport reports when it is writable again.
@@ -89,6 +98,7 @@ class ResponseWriter:
         self._sent_bytes = self._bytes_at_tick = 0
         #: Large pieces need a spare buffer, because one stays in memory if the client stalls.
         self._spare_buffer = Claim(spare_buffers)
+        self._unsent_max_bytes = UNSENT_MAX_BYTES
         self._rate = MinimumRate()
         #: When the socket was last found full, and the bytes that the client had received until then.
         self._checked: tuple[float, int] | None = None
@@ -112,7 +122,14 @@ class ResponseWriter:
         """Give up the spare buffer if the client has slowed down. Call this once a second."""
         if not (self.is_blocked or self._is_fast()):
             self._spare_buffer.release()
+            self._limit_unsent(UNSENT_MAX_BYTES)
         self._bytes_at_tick = self._sent_bytes
+
+    def _limit_unsent(self, max_bytes: int) -> None:
+        if max_bytes != self._unsent_max_bytes and not self._transport.is_closing():
+            self._unsent_max_bytes = max_bytes
+            with suppress(OSError):  # only TCP has this option
+                self._transport.get_extra_info("socket").setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, max_bytes)
 
     def send(self, piece: bytes) -> None:
         """Send a piece without queueing it, for a caller that keeps its own queues and heeds `is_blocked`."""
@@ -171,9 +188,11 @@ class ResponseWriter:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _send_file(self, file: ContentRange) -> int:
+        if (piece_bytes := self.piece_bytes()) > PIECE_BYTES and self.tls is None:
+            self._limit_unsent(_FAST_UNSENT_MAX_BYTES)
         sent = file.send(self._socket) if self.tls is None else 0
         if not sent:
-            sent = self._write(file.read(_PROBE_BYTES if self.tls is None else self.piece_bytes()))
+            sent = self._write(file.read(_PROBE_BYTES if self.tls is None else piece_bytes))
         if not len(file):
             self._waiting.popleft()
         return sent

@@ -17,7 +17,7 @@ from dws.web.server.certificates import Certificate
 from dws.web.server.connection import Connection
 from dws.web.server.exchange import Exchange
 from dws.web.server.service import HttpService
-from dws.web.server.writer import ContentRange
+from dws.web.server.writer import TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES, ContentRange
 from tests.web.sites.certificates import made
 
 PAGE = random.Random(1).randbytes(3 * MIB)
@@ -71,7 +71,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @asynccontextmanager
 async def asked(
-    files: Path, scheme: str, path: str, *, is_client_plain: bool = False
+    files: Path, scheme: str, path: str, *, is_client_plain: bool = False, sockets=socket.socketpair
 ) -> AsyncIterator[tuple[App, Connection, asyncio.StreamReader, asyncio.StreamWriter]]:
     loop, app = asyncio.get_running_loop(), App(files / "page")
     service, options = HttpService(app, loop), {}
@@ -80,7 +80,7 @@ async def asked(
         if not is_client_plain:
             context = ssl.create_default_context(cafile=files / "one.pem")
             options = {"ssl": context, "server_hostname": "localhost"}
-    ours, theirs = socket.socketpair()
+    ours, theirs = sockets()
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 * KIB)
     connection = Connection(service, ours.fileno(), "127.0.0.1", 9)
     await loop.connect_accepted_socket(lambda: connection, ours)
@@ -174,4 +174,19 @@ def test_only_a_fast_client_holds_a_spare_buffer(files: Path, then: str) -> None
                 service.tick(service.now + 1)
             assert not service.spare_buffers.used
 
+    uvloop.run(play())
+
+
+def test_kernel_queues_more_of_a_file_only_while_its_client_is_fast(files: Path) -> None:
+    async def play() -> None:
+        async with asked(files, "http", "/file", sockets=lambda: pair) as (_, connection, reader, _):
+            assert await reader.readexactly(len(PAGE)) == PAGE
+            for expected_bytes in MIB, UNSENT_MAX_BYTES:
+                connection.service.tick(connection.service.now + 1)
+                assert ours.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT) == expected_bytes
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        theirs = socket.create_connection(listener.getsockname())
+        ours, _ = listener.accept()
+    pair = ours, theirs
     uvloop.run(play())
