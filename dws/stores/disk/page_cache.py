@@ -46,24 +46,19 @@ def open_without_read_ahead(path: Path, flags: int = os.O_RDONLY) -> int:
 
 def read_cached(descriptor: int, offset: int, size: int) -> bytes | None:
     """Return a range of a file, or None if a part of it is cold or missing. A miss may begin to load it."""
-    buffer = bytearray(size)
-    return bytes(buffer) if read_cached_into(descriptor, offset, buffer) else None
-
-
-def read_cached_into(descriptor: int, offset: int, buffer: bytearray | memoryview) -> bool:
-    """Fill a buffer like `read_cached`. Return False if a part of the range is cold or missing."""
-    size = len(buffer)
     if _NOWAIT:
+        buffer = bytearray(size)
         try:
-            return os.preadv(descriptor, [buffer], offset, _NOWAIT) == size
+            return bytes(buffer) if os.preadv(descriptor, [buffer], offset, _NOWAIT) == size else None
         except BlockingIOError:
-            return False
+            return None
         except OSError as error:
             # Some file systems, such as tmpfs and ZFS, do not support the flag.
             if error.errno != errno.EOPNOTSUPP:
                 raise
-    is_cold = cold_ranges(descriptor, offset, offset + size)
-    return not is_cold and os.preadv(descriptor, [buffer], offset) == size
+    if cold_ranges(descriptor, offset, offset + size):
+        return None
+    return data if len(data := os.pread(descriptor, size, offset)) == size else None
 
 
 def cold_ranges(descriptor: int, start: int, end: int) -> list[tuple[int, int]]:

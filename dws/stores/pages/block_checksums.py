@@ -20,10 +20,10 @@ from dws.runtime.files.store_directory import DISK_RESERVE_BYTES
 from dws.stores.disk.page_cache import open_without_read_ahead
 
 BLOCK_BYTES: Final = 64 * KIB
-_CRC_BYTES: Final = 4
+CRC_BYTES: Final = 4
 #: The size of the checksums of one chunk.
-_VALUE_BYTES: Final = CHUNK_BYTES // BLOCK_BYTES * _CRC_BYTES
-_ENTRY_BYTES: Final = _VALUE_BYTES + _CRC_BYTES
+_VALUE_BYTES: Final = CHUNK_BYTES // BLOCK_BYTES * CRC_BYTES
+_ENTRY_BYTES: Final = _VALUE_BYTES + CRC_BYTES
 #: The table has at least this many slots for each chunk that fits on the disk, so that few entries collide.
 _SLOTS_PER_CHUNK: Final = 4
 #: Some network file systems report an unlimited size.
@@ -48,42 +48,32 @@ class BlockChecksums:
             block, used = divmod(self.size, BLOCK_BYTES)
             piece, rest = rest[: BLOCK_BYTES - used], rest[BLOCK_BYTES - used :]
             self._crc = crc32c(piece, self._crc if used else 0)
-            self.values[block * _CRC_BYTES :] = self._crc.to_bytes(_CRC_BYTES)
+            self.values[block * CRC_BYTES :] = self._crc.to_bytes(CRC_BYTES)
             self.size += len(piece)
 
-    def matches(self, checksums: dict[int, bytes], start: int) -> bool:
-        """Return True if the content, which begins at `start` in its page, has the page's `checksums`."""
-        chunks = range(start // CHUNK_BYTES, -(-(start + self.size) // CHUNK_BYTES))
-        expected = b"".join([checksums[chunk] for chunk in chunks])
-        return expected.startswith(self.values, start % CHUNK_BYTES // BLOCK_BYTES * _CRC_BYTES)
 
-    def by_chunk(self, first_chunk: int = 0) -> dict[int, bytes]:
-        """Return the checksums by the number of their chunk. The content must begin with `first_chunk`."""
-        return dict(enumerate(_split(bytes(self.values), _VALUE_BYTES), first_chunk))
-
-
-def load_checksums(data: Path, digest: bytes, first_chunk: int) -> dict[int, bytes]:
-    """Return the checksums of the next chunks of a page, except those that the table lacks or cannot read."""
-    table = b""
+def load_checksums(data: Path, digest: bytes, first_chunk: int) -> bytes:
+    """Return the checksums of the next chunks of a page, up to one that the table lacks or cannot read."""
+    table = checksums = b""
     with suppress(OSError), _open_table(data, os.O_RDONLY, digest, first_chunk) as (descriptor, offset):
         table = os.pread(descriptor, _LOADED_CHUNKS * _ENTRY_BYTES, offset)
-    entries = enumerate(_split(table, _ENTRY_BYTES), first_chunk)
-    return {n: it[:_VALUE_BYTES] for n, it in entries if it == _entry(digest, n, it[:_VALUE_BYTES])}
+    for chunk, start in enumerate(range(0, len(table), _ENTRY_BYTES), first_chunk):
+        if not table.startswith(_entry(digest, chunk, value := table[start : start + _VALUE_BYTES]), start):
+            break
+        checksums += value
+    return checksums
 
 
-def save_checksums(data: Path, digest: bytes, checksums: dict[int, bytes]) -> None:
-    """Store the checksums of consecutive, verified chunks of a page, unless the disk is full or refuses."""
-    entries = b"".join(_entry(digest, *each) for each in checksums.items())
+def save_checksums(data: Path, digest: bytes, first_chunk: int, checksums: bytes) -> None:
+    """Store the checksums of whole, verified chunks of a page, unless the disk is full or refuses them."""
+    starts = enumerate(range(0, len(checksums), _VALUE_BYTES), first_chunk)
+    entries = b"".join(_entry(digest, chunk, checksums[it : it + _VALUE_BYTES]) for chunk, it in starts)
     flags = os.O_RDWR | os.O_CREAT
-    with suppress(OSError), _open_table(data, flags, digest, min(checksums)) as (descriptor, offset):
+    with suppress(OSError), _open_table(data, flags, digest, first_chunk) as (descriptor, offset):
         # The write would otherwise wait for these blocks while it holds the file's lock.
         is_new = os.pread(descriptor, len(entries), offset) != entries
         if is_new and shutil.disk_usage(data).free > DISK_RESERVE_BYTES + len(entries):
             os.pwrite(descriptor, entries, offset)
-
-
-def _split(data: bytes, size: int) -> list[bytes]:
-    return [data[start : start + size] for start in range(0, len(data), size)]
 
 
 def _entry(digest: bytes, chunk: int, checksums: bytes) -> bytes:

@@ -19,7 +19,7 @@ def saved(store, data):
 def expected(data):
     starts = range(0, len(data), BLOCK_BYTES)
     crcs = b"".join(crc32c(data[at : at + BLOCK_BYTES]).to_bytes(4) for at in starts)
-    return {at // 64: crcs[at : at + 64].ljust(64, b"\0") for at in range(0, len(crcs), 64)}
+    return crcs + bytes(-len(crcs) % 64)
 
 
 @pytest.mark.parametrize("size", [INLINE + 1, CHUNK, 2 * CHUNK + 5])
@@ -48,7 +48,7 @@ def test_page_is_stored_if_the_table_cannot_be_written(store):
 def test_any_damaged_byte_of_an_entry_hides_only_that_entry(store):
     put(store, "/a", 1, 2 * CHUNK)
     data = content("/a", 1, 2 * CHUNK)
-    first, digest = {0: expected(data)[0]}, blake3(data).digest()
+    first, digest = expected(data)[:64], blake3(data).digest()
     with (store.path / "checksums").open("r+b", buffering=0) as table:
         size = table.seek(0, os.SEEK_END)
         for offset in range(size - 68, size):

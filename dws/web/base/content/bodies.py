@@ -173,7 +173,5 @@ class Bodies:
     async def _start_of(self, page: LocatedPage, size_bytes: int) -> bytes:
         if page.size <= PAGE_MAX or (page.digest, "") in self._bodies:
             return (await self.load(page, ""))[0][:size_bytes]
-        if self.local is not None and (start := await self.local.head(page.record)):
-            return start[:size_bytes]
         with await self.open(page, 0, min(page.size, size_bytes)) as download:
             return b"".join([piece async for piece in download.pieces(size_bytes)])

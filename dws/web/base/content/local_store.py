@@ -12,7 +12,7 @@ from typing import Final
 import lmdb
 from blake3 import blake3
 
-from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
 from dws.stores.pages.page_reader import PageReader
@@ -22,7 +22,6 @@ from dws.web.base.transfers.local_files import LocalCopy
 
 _log = logging.getLogger("dws.http.endpoint")
 
-_HEAD_BYTES: Final = 64 * KIB
 _THREADS: Final = 16
 
 
@@ -67,13 +66,6 @@ class LocalStore:
         if digests is None:
             return None
         return LocalCopy(self._reader.path_of(record), digests, partial(self._tell_damaged, record))
-
-    async def head(self, record: Record) -> bytes | None:
-        """Return the first 64 KiB of a large page, without verifying its checksum."""
-        read = self._reader.read
-        return await self._threads.run(
-            folder_of(record.name), read, record.name, record.version, 0, _HEAD_BYTES
-        )
 
     def _read(self, record: Record, *, is_cached_only: bool = False) -> bytes | None:
         """Read and verify a whole page synchronously. Return None, silently, if it is missing or corrupt."""

@@ -25,7 +25,8 @@ from dws.client.download import Page
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB, MIB
 from dws.protocol.page_reading import chunk_digest
 from dws.stores.disk import page_cache
-from dws.stores.pages.block_checksums import BLOCK_BYTES, BlockChecksums, load_checksums, save_checksums
+from dws.stores.pages import block_checksums
+from dws.stores.pages.block_checksums import BLOCK_BYTES, CRC_BYTES, BlockChecksums
 from dws.stores.pages.page_files import page_path
 from dws.stores.pages.page_layout import range_of_fragment, slices_of
 from dws.stores.pages.page_tables import record_key
@@ -44,7 +45,7 @@ _ONLY_COPY_TIMEOUT_S: Final = 10.0
 _CACHED_S: Final = 1.0
 #: After a timeout, reads go through the web servers for this long, because those can fail over.
 _PAUSE_S: Final = 30.0
-#: A page up to this size is verified before its response begins, and needs no list of chunk digests.
+#: A page up to this size is loaded and verified as a whole, which needs no list of chunk digests.
 _WHOLE_MAX_BYTES: Final = 8 * MIB
 #: The bytes that are read and verified at a time. They fit the processor's cache.
 _PIECE_BYTES: Final = 256 * KIB
@@ -54,8 +55,6 @@ _VERIFIED_MAX: Final = 4_096
 #: How long, and for how many pages, files stay open. A popular page then needs no thread.
 _OPEN_S: Final = 1.0
 _OPEN_MAX: Final = 32
-#: Loaded bytes may be evicted at once, so only the last attempt suspects their checksums.
-_LOADS_MAX: Final = 3
 
 
 class LocalCopy(NamedTuple):
@@ -85,16 +84,17 @@ class _OpenFile:
 
 
 class _Window(NamedTuple):
-    """The open files and the checksums, by chunk, of a contiguous part of a page."""
+    """The open files of a part of a page, and the checksums of the blocks from its byte `start` on."""
 
     files: list[_OpenFile]
-    checksums: dict[int, bytes]
+    start: int = 0
+    checksums: bytes = b""
 
     def has_files(self, start: int, end: int) -> bool:
         return bool(self.files) and self.files[0].start <= start and end <= self.files[-1].end
 
     def has_checksums(self, start: int, end: int) -> bool:
-        return all(chunk in self.checksums for chunk in _chunks(start, end))
+        return self.start <= start and end <= self.start + len(self.checksums) // CRC_BYTES * BLOCK_BYTES
 
     def slices(self, start: int, end: int) -> list[tuple[int, int, int]]:
         """Return the (descriptor, start, end) of the files' parts that hold a range of the page."""
@@ -104,8 +104,11 @@ class _Window(NamedTuple):
             if each.start < end and start < each.end
         ]
 
+    def cold_slices(self, start: int, end: int) -> list[tuple[int, int, int]]:
+        return [(each[0], *it) for each in self.slices(start, end) for it in page_cache.cold_ranges(*each)]
 
-_CLOSED: Final = _Window([], {})
+
+_CLOSED: Final = _Window([])
 
 
 class LocalFiles:
@@ -159,22 +162,19 @@ class LocalFiles:
             loop = asyncio.get_running_loop()
             self._closing = loop.call_later(_OPEN_S, self._threads.submit, self.windows.clear)
 
-    def is_ready(self, page: Page, window: _Window, start: int, end: int) -> bool:
-        """Return True if a range of whole blocks is in the kernel's cache and intact. Raises OSError."""
-        if not (window.has_files(start, end) and window.has_checksums(start, end)):
-            return False
+    def is_intact(self, page: Page, window: _Window, start: int, end: int) -> bool:
+        """Return True if a range of whole, cached blocks matches its checksums. Raises OSError."""
         slices, now = window.slices(start, end), time.monotonic()
         statuses = (os.fstat(descriptor) for descriptor, _, _ in slices)
         key = (page.digest, start, end, *[(each.st_dev, each.st_ino, each.st_ctime_ns) for each in statuses])
         if now < self._verified_until.get(key, 0.0):
-            return not any(page_cache.cold_ranges(*each) for each in slices)
+            return True
         found = BlockChecksums()
         for descriptor, first, last in slices:
             for offset in range(first, last, _PIECE_BYTES):
-                if not page_cache.read_cached_into(descriptor, offset, piece := self._piece[: last - offset]):
-                    return False
-                found.add(piece)
-        if not found.matches(window.checksums, start):
+                found.add(self._piece[: os.preadv(descriptor, [self._piece[: last - offset]], offset)])
+        expected = window.checksums[(start - window.start) // BLOCK_BYTES * CRC_BYTES :]
+        if found.size != end - start or not expected.startswith(found.values):
             return False
         if len(self._verified_until) >= _VERIFIED_MAX:
             self._verified_until.clear()
@@ -201,10 +201,10 @@ class LocalPage:
         `start` must be where the previous result ended. `digests` are those of the page's chunks, if they
         are known.
         """
-        step_end = min(end, _block_end(start + max_bytes))
+        step_end = min(end, _round_up(start + max_bytes, BLOCK_BYTES))
         if step_end > self._verified_end or time.monotonic() >= self._cached_until:
             last = end if not start and end <= _WHOLE_MAX_BYTES else step_end
-            first, last = start - start % BLOCK_BYTES, min(page.size, _block_end(last))
+            first, last = start - start % BLOCK_BYTES, min(page.size, _round_up(last, BLOCK_BYTES))
             self._verified_end = 0
             if self._has_failed or not await self._verify(page, digests, first, last):
                 return None
@@ -216,17 +216,19 @@ class LocalPage:
         self._window = _CLOSED
 
     async def _verify(self, page: Page, digests: bytes, start: int, end: int) -> bool:
+        """Return True once a range of whole blocks is in the kernel's cache and verified."""
         if self._window is _CLOSED:
             self._window = self._files.windows.get((page.name, page.version), _CLOSED)
-        loads = 0
-        while not _unless_unreadable(partial(self._files.is_ready, page, self._window, start, end)):
-            loads += 1
-            self._has_failed = loads > _LOADS_MAX
-            if self._has_failed or not await self._load(page, digests, start, end, loads == _LOADS_MAX):
-                return False
-        return True
+        is_open = self._window.has_files(start, end) and self._window.has_checksums(start, end)
+        is_cached = is_open and not self._window.cold_slices(start, end)
+        if not (is_cached or await self._load(page, digests, start, end, is_doubted=False)):
+            return False
+        if _unless_unreadable(partial(self._files.is_intact, page, self._window, start, end)):
+            return True
+        # Only the digests can tell whether the content is wrong or its checksums are.
+        return await self._load(page, digests, start, end, is_doubted=True)
 
-    async def _load(self, page: Page, digests: bytes, start: int, end: int, is_doubted: bool) -> bool:
+    async def _load(self, page: Page, digests: bytes, start: int, end: int, *, is_doubted: bool) -> bool:
         """Move the window to a range. Return False if the web server has to be asked for that range."""
         path = self._path = self._path or self._files.path_of(page)
         if path is None:
@@ -253,43 +255,35 @@ def _load_window(
 
     Missing or doubted checksums are computed from chunks that match their digests, if those are known.
     """
-    chunks, data, files = _chunks(start, end), path.parents[2], old.files
-    first, last = chunks.start * CHUNK_BYTES, min(page.size, chunks.stop * CHUNK_BYTES)
+    first, last = start - start % CHUNK_BYTES, min(page.size, _round_up(end, CHUNK_BYTES))
+    window, place = old, (path.parents[2], page.digest, first // CHUNK_BYTES)
     if not old.has_files(first, last):
-        files = [_OpenFile(each.path, page) for each in slices_of(path, first, last)]
-    window = _Window(files, {})
+        window = _Window([_OpenFile(each.path, page) for each in slices_of(path, first, last)])
     # The disk reads the content and the checksums at the same time.
-    cold = [(each[0], *it) for each in window.slices(start, end) for it in page_cache.cold_ranges(*each)]
-    for each in cold:
+    for each in (cold := window.cold_slices(start, end)):
         page_cache.begin_loading(*each)
-    window.checksums.update({} if is_doubted else load_checksums(data, page.digest, chunks.start))
+    window = _Window(window.files, first, b"" if is_doubted else block_checksums.load_checksums(*place))
     for each in cold:
         page_cache.wait_until_loaded(*each)
-    if (first, last) == (0, page.size):
-        checks = [(first, last, page.digest)]
-    else:
-        offsets = range(first, last, CHUNK_BYTES) if digests else ()
-        checks = [(it, min(last, it + CHUNK_BYTES), chunk_digest(digests, it)) for it in offsets]
-    for first, last, digest in (each for each in checks if not window.has_checksums(*each[:2])):
-        hashed, checksums = blake3(), BlockChecksums()
-        for descriptor, low, high in window.slices(first, last):
+    is_whole = (first, last) == (0, page.size)
+    if window.has_checksums(first, last) or not (is_whole or digests):
+        return window
+    checksums, hashed_bytes = BlockChecksums(), page.size if is_whole else CHUNK_BYTES
+    for offset in range(first, last, hashed_bytes):
+        hashed = blake3()
+        for descriptor, low, high in window.slices(offset, offset + hashed_bytes):
             page_cache.begin_loading(descriptor, low, high)
-            for offset in range(low, high, BLOCK_BYTES):
-                hashed.update(block := os.pread(descriptor, min(BLOCK_BYTES, high - offset), offset))
+            for at in range(low, high, BLOCK_BYTES):
+                hashed.update(block := os.pread(descriptor, min(BLOCK_BYTES, high - at), at))
                 checksums.add(block)
-        if hashed.digest() != digest:
+        if hashed.digest() != (page.digest if is_whole else chunk_digest(digests, offset)):
             return None
-        window.checksums.update(computed := checksums.by_chunk(first // CHUNK_BYTES))
-        save_checksums(data, page.digest, computed)
-    return window
+    block_checksums.save_checksums(*place, computed := bytes(checksums.values))
+    return _Window(window.files, first, computed)
 
 
-def _block_end(offset: int) -> int:
-    return offset + -offset % BLOCK_BYTES
-
-
-def _chunks(start: int, end: int) -> range:
-    return range(start // CHUNK_BYTES, -(-end // CHUNK_BYTES))
+def _round_up(offset: int, unit: int) -> int:
+    return offset + -offset % unit
 
 
 def _unless_unreadable(work: Callable[[], _Result]) -> _Result | None:

@@ -50,10 +50,10 @@ class Gateway:
     def store(self, content):
         """Store the page as a web server does, with its checksums."""
         self.path.write_bytes(content)
-        save_checksums(self.directory, self.page.digest, BlockChecksums(content).by_chunk())
+        save_checksums(self.directory, self.page.digest, 0, BlockChecksums(content).values)
 
     def saved_chunks(self):
-        return list(load_checksums(self.directory, self.page.digest, 0))
+        return [it for it in range(12) if load_checksums(self.directory, self.page.digest, it)]
 
     def fetched_chunks(self):
         return sorted({offset // MIB for offset in self.calls.reads()})
@@ -177,7 +177,7 @@ def test_damaged_checksums_are_replaced_without_a_report(serving, tmp_path, faul
             elif fault == "torn":
                 os.truncate(table, table.stat().st_size - 1)
             else:
-                save_checksums(tmp_path, gateway.page.digest, BlockChecksums(spoilt(PHOTO)).by_chunk())
+                save_checksums(tmp_path, gateway.page.digest, 0, BlockChecksums(spoilt(PHOTO)).values)
             assert load_checksums(tmp_path, gateway.page.digest, 0) != right
             assert await gateway.read() == PHOTO and not gateway.fetched_chunks()
             assert load_checksums(tmp_path, gateway.page.digest, 0) == right
