@@ -469,6 +469,21 @@ async def test_both_bodies_stream_at_the_same_time(stage):
     await visitor.done
 
 
+@pytest.mark.parametrize(
+    ("status", "is_uploading", "failures"),
+    [(500, False, 1), (404, False, 0), (501, False, 0), (500, True, 0)],
+)
+@staged
+async def test_server_error_counts_against_an_upstream_unless_it_waits_for_an_upload(
+    stage, status, is_uploading, failures
+):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay, "PUT", size=2 * is_uploading, more=is_uploading)
+    await upstream.answer(b"HTTP/1.1 %d No\r\nContent-Length: 0\r\n\r\n" % status)
+    await visitor.done
+    assert [it.count for it in relay.streaks()] == [failures]
+
+
 @staged
 async def test_interrupted_upload_never_looks_complete(stage):
     relay, upstream = await stage.pair()

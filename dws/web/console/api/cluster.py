@@ -5,6 +5,7 @@ Whatever can name every customer's pages is for admins.
 
 import asyncio
 import time
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -29,6 +30,11 @@ from dws.tenancy.records.views import selected
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
 from dws.web.console.requests.seen import Fact, key_fact, shown
+
+#: The routes that an open page requests again and again.
+_POLLED: Final = {
+    f"/api/{it}" for it in ("alerts", "backup", "contents", "doctor", "logs", "proxies", "site", "sites")
+}
 
 
 async def backup(call: Call) -> Document:
@@ -116,20 +122,20 @@ async def list_log_entries(call: Call) -> Document:
         # The log has only the names of keys, and the earlier entries belong to a revoked key of that name.
         query = replace(query, since=key.created_at)
     if wanted.all:
-        query = replace(query, limit=LIMIT_MAX)  # The reads of this route are left out below.
+        query = replace(query, limit=LIMIT_MAX)  # The console's own polls are left out below.
     page = await call.services.logs.read(call.caller.principal, LogRequest(query))
     call.seen.check(key_fact(call.caller.config, query.key))
-    entries = (it for it in page.entries if not _is_read_of(call.request.path, it))
+    entries = (it for it in page.entries if not _is_poll(it))
     return {
         "entries": newest(entries, DEFAULT_LIMIT)[::-1],
         "warnings": [f"The log of {host} is missing: {problem}." for host, problem in page.problems.items()],
     }
 
 
-def _is_read_of(route: str, entry: Entry) -> bool:
+def _is_poll(entry: Entry) -> bool:
     if not isinstance(entry, RequestEntry) or entry.site or entry.bucket:
         return False
-    return entry.group.is_routine and entry.path.partition("?")[0] == route
+    return entry.group.is_routine and entry.method == "GET" and entry.path.partition("?")[0] in _POLLED
 
 
 class _Change(Parameters):

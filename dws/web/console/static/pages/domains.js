@@ -5,6 +5,7 @@ import {dws} from "../commands.js";
 import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, loader, table} from "../lists.js";
+import {live} from "../live.js";
 import {refresh} from "../routing.js";
 import {actions, button, card, checkbox, command, declared, el, field, fill, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date} from "../wording.js";
@@ -27,8 +28,10 @@ export function domainsCard(session, site) {
     certificatePill(certificate), certificateDetails(session, certificate),
     session.is_admin && actions(retryButton(host, certificate), button("Remove", () => removeDialog(host, target ?? prefix, proxies, domain.seen), "quiet red", host)),
   ];
+  const list = ({domains, redirects}) =>
+    table(["Domain", "Certificate", "Details", BUTTONS], [...domains, ...redirects].map(row), "This site has no domain.");
   return card("Domains", session.is_admin && button("Add domain", () => addDialog(site.site)),
-    table(["Domain", "Certificate", "Details", BUTTONS], [...site.domains, ...site.redirects].map(row), "This site has no domain."),
+    live("site", list, {query: {site: site.site}, first: site, everyMs: 15_000}),
     command(dws("cert", "ls")));
 }
 
@@ -44,7 +47,7 @@ export function rulesCard() {
 async function retry(host) {
   await post("certificate-retries", {host});
   refresh();
-  notify(`A gateway now orders a certificate for ${host}. Reload this page in a few seconds.`, {line: dws("cert", "retry", host)});
+  notify(`A gateway now orders a certificate for ${host}.`, {line: dws("cert", "retry", host)});
 }
 
 async function addDialog(site) {

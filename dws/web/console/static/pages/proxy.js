@@ -1,11 +1,12 @@
 // One proxy: its upstreams, settings and passwords.
 
-import {get, patch, remove} from "../api.js";
+import {patch, remove} from "../api.js";
 import {dws, flagsFor} from "../commands.js";
 import {consent} from "../consent.js";
 import {bytes, many} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
-import {BUTTONS, emptyState, loader, table} from "../lists.js";
+import {BUTTONS, emptyState, table} from "../lists.js";
+import {live} from "../live.js";
 import {hrefOf, navigate, refresh} from "../routing.js";
 import {actions, button, card, details, el, fill, heading, link, message, notify, siteLink, text} from "../ui.js";
 import {period} from "../wording.js";
@@ -16,13 +17,17 @@ import {headerLines, optionsForm} from "./proxy_options.js";
 
 export function proxyPage({session, parameters: {name}}) {
   const buttons = actions();
-  const content = loader(() => get("proxies"), ({proxies, hosts}) => {
+  let passwords;
+  const content = live("proxies", ({proxies, hosts}) => {
     const proxy = proxies.find(each => each.name === name);
-    if (!proxy) return emptyState("There is no such proxy.");
+    if (!proxy) {
+      fill(buttons);
+      return emptyState("There is no such proxy.");
+    }
     fill(buttons, button("Remove proxy", () => removeDialog(proxy, proxies), "red"), proxy.url && siteLink("Visit", proxy.url, "button"));
     return [
       proxy.down_at.length > 0 && message("bad", text(`No upstream is healthy, so visitors get an error page from ${proxy.down_at.join(", ")}.`)),
-      upstreamsCard(proxy, hosts), settingsCard(proxy), passwordsCard(proxy.password_path, {isProxy: true}), domainCard(session, proxy),
+      upstreamsCard(proxy, hosts), settingsCard(proxy), passwords ??= passwordsCard(proxy.password_path, {isProxy: true}), domainCard(session, proxy),
     ];
   });
   return [heading(name, {crumbs: link("Proxies", "proxies"), buttons}), content];
@@ -64,7 +69,7 @@ function upstreamsCard(proxy, hosts) {
     actions(proxy.upstreams.length > 1 ? button("Remove", () => removeUpstreamDialog(proxy, each), "quiet red", upstreamLabel(each))
       : button("Replace", () => upstreamsDialog(proxy, hosts, {replaces: true}), "quiet", upstreamLabel(each))),
   ];
-  return card("Upstreams", actions(button("Check again", refresh), button("Add upstream", () => upstreamsDialog(proxy, hosts))),
+  return card("Upstreams", button("Add upstream", () => upstreamsDialog(proxy, hosts)),
     table(["Upstream", "State", ["Details", "over"], BUTTONS], proxy.upstreams.map(row)));
 }
 
