@@ -62,6 +62,12 @@ class Call:
         """True while the upstream has to wait for more of the request's body."""
         return self._deadline is None
 
+    def unanswered_s(self, now: float) -> float:
+        """Return for how long the upstream has owed the head of its response."""
+        if self._deadline is None or self.connection is None or self.connection.status:
+            return 0.0
+        return now - self._deadline + self._timeout_s
+
     async def send(self, connection: UpstreamConnection, head: bytes) -> None:
         """Send the request, and wait for the head of the response. Raises UpstreamError."""
         request, self.connection = self.request, connection

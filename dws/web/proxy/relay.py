@@ -34,6 +34,7 @@ from dws.web.proxy.request_head import Request, request_head
 from dws.web.proxy.upstream_set import PROBE_EVERY_S, UpstreamSet
 from dws.web.server.forwarding import SAFE_METHODS
 from dws.web.server.headers import HttpError
+from dws.web.server.writer import ClientGone
 
 _log = logging.getLogger("dws.proxy")
 
@@ -42,6 +43,8 @@ _log = logging.getLogger("dws.proxy")
 REUSE_S: Final = 1.0
 #: How often requests are checked for their timeout and for a visitor who has left.
 CHECK_EVERY_S: Final = 0.5
+#: A request has failed if its visitor leaves after waiting this long. Few wait for the proxy's timeout.
+ABANDONED_AFTER_S: Final = 2.0
 
 _T = TypeVar("_T")
 
@@ -302,6 +305,11 @@ class Relay:
                     return False
             text = f"the upstream {server.upstream.label} failed: {error}"
             raise UpstreamError(text, error.status) from None
+        except ClientGone:
+            if call.unanswered_s(now := monotonic()) >= ABANDONED_AFTER_S:
+                # It may be a long poll, so its URL is no evidence, and only the home page can confirm this.
+                self._upstreams.request_failed(server, "", "", "visitors left without a response", now)
+            raise
         finally:
             if not call.is_stream:
                 self._upstreams.ended(server)

@@ -484,6 +484,19 @@ async def test_server_error_counts_against_an_upstream_unless_it_waits_for_an_up
     assert [it.count for it in relay.streaks()] == [failures]
 
 
+@pytest.mark.parametrize(("patience_s", "failures"), [(1e-6, 1), (60.0, 0)])
+@staged
+async def test_visitor_who_gives_up_waiting_counts_as_a_failure(stage, monkeypatch, patience_s, failures):
+    monkeypatch.setattr(relay_module, "ABANDONED_AFTER_S", patience_s)
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay)
+    await upstream.answer(b"")
+    visitor.has_left = True
+    with pytest.raises(ClientGone):
+        await visitor.done
+    assert [it.count for it in relay.streaks()] == [failures]
+
+
 @staged
 async def test_interrupted_upload_never_looks_complete(stage):
     relay, upstream = await stage.pair()
