@@ -78,7 +78,7 @@ def test_catalog_does_not_answer_until_the_balancer_has_reported_a_missing_page(
     ("lookups_per_write", "gap_s", "is_taken"),
     [(1, 0.001, False), (10, 0.001, False), (30, 0.001, True), (1_000, 0.2, False)],
 )
-def test_lease_is_taken_only_for_frequent_lookups_that_far_outnumber_writes(lookups_per_write, gap_s, is_taken):
+def test_lease_is_taken_only_for_frequent_lookups_and_rare_writes(lookups_per_write, gap_s, is_taken):
     reads, holds = LocalReads(lease := Lease(bytes(16))), []
     for number in range(200):
         reads.locate(("/b/a",), number * gap_s)
