@@ -27,16 +27,18 @@ class LocatedPage(Page, gc=False):
         later: The reason why `holders` is empty, if it is.
         located_at: The monotonic time at which the balancer reported `holders`.
         reads: The number of times that a replica was chosen since then.
-        was_read: True once the page's content has been read from the local disk.
+        read_at: The monotonic time at which the content was last read from this host's disk, or 0.
         restored_at: The Unix time at which this version became current again, or 0.
+        place: Where this host's index had the content when it was last read. It may have moved since.
     """
 
     record: Record
     later: Later | None = None
     located_at: float = 0.0
     reads: int = 0
-    was_read: bool = False
+    read_at: float = 0.0
     restored_at: float = 0.0
+    place: bytes = b""
 
     def check_available(self) -> None:
         """Raise Unavailable if no live server stores the page, or NotInSync if one may do so soon."""

@@ -5,6 +5,7 @@ Bodies are cached by digest, so an entry is never stale, and pages with the same
 
 from contextlib import AbstractContextManager
 from copy import copy
+from time import monotonic
 from typing import Final, Self
 
 from dws.client.download import Page
@@ -34,6 +35,8 @@ TEXT_MAX: Final = 8 * MIB
 _VERIFIED_MAX: Final = 256 * MIB
 #: A fetch into the cache may use an old list of replicas: it looks the page up itself if the copy has moved.
 _REPLICAS_AGE_S: Final = 60.0
+#: A page is popular if it is read again within this time.
+_POPULAR_S: Final = 1.0
 
 
 class Bodies:
@@ -77,14 +80,17 @@ class Bodies:
     async def load(self, page: LocatedPage, compression: str) -> tuple[bytes, bool]:
         """Return a whole page, and True if this call fetched it from a web server, which counts the visit."""
         local, is_fetched, key = self.local, False, (page.digest, compression)
-        if local is not None and not (compression or page.was_read) and page.size <= PAGE_MAX:
+        if local is not None and not (compression or page.read_at) and page.size <= PAGE_MAX:
             # The operating system caches the local disk, so a page gets a copy here only on its second read.
-            page.was_read = True
+            page.read_at = monotonic()
             if (body := await local.body(page.record)) is not None:
                 return body, False
             local = None
         if not (compression or key in self._bodies) and (body := self._segments.read(page)) is not None:
-            self._bodies.put(key, body, len(body))
+            # A copy outlasts a restart of the web server. Another copy of a rare page only evicts others.
+            if (now := monotonic()) < page.read_at + _POPULAR_S or not page.read_at:
+                self._bodies.put(key, body, len(body))
+            page.read_at = now
             return body, False
 
         async def produce() -> tuple[bytes, int]:

@@ -13,7 +13,7 @@ from typing import Final
 
 from blake3 import blake3
 
-from dws.client.download import Page
+from dws.client.lookup import LocatedPage
 from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME
 from dws.stores.lmdb_snapshot import Unreadable, WatchedLmdb
@@ -34,21 +34,28 @@ class _Store:
         self._index = WatchedLmdb(lambda: data / STORE_NAME)
         self._opening: Thread | None = None
 
-    def read(self, page: Page) -> bytes | None:
-        """Return the bytes to which the index points, if they are in memory. Raises OSError or Unreadable."""
-        place = self._index.snapshot(b"places").get(place_key(page.name, page.version))
-        if place is None or len(place) < EXTENT_BYTES:
-            return None
-        segment, offset, _ = unpack_extent(place)
-        if not (self.segments.is_open(segment) or (self._opening and self._opening.is_alive())):
-            # Opening a file can wait for the disk.
-            self._opening = Thread(target=self._open, args=(segment,), name="dws-segment", daemon=True)
-            self._opening.start()
-        return self.segments.read_cached(segment, offset, page.size)
+    def read(self, page: LocatedPage) -> bytes | None:
+        """Return a page's verified content if it is in memory. Raises OSError or Unreadable."""
+        if (body := self._read_at_place(page)) is None:
+            place = self._index.snapshot(b"places").get(place_key(page.name, page.version)) or b""
+            page.place = place[:EXTENT_BYTES]
+            body = self._read_at_place(page)
+        return body
 
     def close(self) -> None:
         self._index.close()
         self.segments.close()
+
+    def _read_at_place(self, page: LocatedPage) -> bytes | None:
+        if len(page.place) < EXTENT_BYTES:
+            return None
+        segment, offset, _ = unpack_extent(page.place)
+        if not (self.segments.is_open(segment) or (self._opening and self._opening.is_alive())):
+            # Opening a file can wait for the disk.
+            self._opening = Thread(target=self._open, args=(segment,), name="dws-segment", daemon=True)
+            self._opening.start()
+        body = self.segments.read_cached(segment, offset, page.size)
+        return body if body is not None and blake3(body).digest() == page.digest else None
 
     def _open(self, segment: int) -> None:
         try:
@@ -68,7 +75,7 @@ class LocalSegments:
         self._stores: dict[int, _Store] = {}
         self._close_at = 0.0
 
-    def read(self, page: Page) -> bytes | None:
+    def read(self, page: LocatedPage) -> bytes | None:
         """Return a page's verified content, or None if a web server must be asked for it.
 
         The server whose copy was read becomes the page's first holder, to which its visits are reported.
@@ -82,7 +89,7 @@ class LocalSegments:
                 body = store.read(page)
             except (OSError, Unreadable):
                 continue
-            if body is not None and blake3(body).digest() == page.digest:
+            if body is not None:
                 if server != page.holders[0]:
                     page.holders = [server, *(it for it in page.holders if it != server)]
                 return body

@@ -8,7 +8,7 @@ from random import Random
 import psutil
 import pytest
 
-from dws.client.download import Page
+from dws.client.lookup import LocatedPage
 from dws.stores.interface import Remember
 from dws.stores.pages import segments
 from dws.stores.pages.page_store import LmdbPageStore
@@ -30,7 +30,8 @@ SIZES = {f"/{number}": size for number, size in enumerate([300, 0, INLINE, *[10]
 
 
 def page(name, version=1):
-    return Page(name, version, SIZES[name], record_of(name, version, SIZES[name]).digest, b"", [1, 2])
+    record = record_of(name, version, SIZES[name])
+    return LocatedPage(name, version, record.size, record.digest, b"", [1, 2], record)
 
 
 @pytest.fixture
@@ -56,6 +57,13 @@ def local(servers):
 def test_first_read_of_a_page_needs_no_web_server(local):
     assert all(local.read(page(name)) == content(name, 1, size) for name, size in SIZES.items())
     assert local.read(page("/0", version=2)) is None
+
+
+@pytest.mark.parametrize("segment", [0, 1, 9])
+def test_page_that_has_moved_since_its_last_read_is_found_again(local, segment):
+    moved = page("/0")
+    moved.place = segments.pack_extent(segment, 0, moved.size)
+    assert local.read(moved) == content("/0", 1, moved.size)
 
 
 def test_server_whose_copy_was_read_becomes_the_first_holder(local):
