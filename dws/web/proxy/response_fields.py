@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.protocol.limits import KIB
 from dws.web.server.forwarding import PLAIN_OPTIONS, filter_response_headers
 from dws.web.server.headers import Headers, ResponseHead, Spelling, status_line
 
@@ -27,25 +28,22 @@ class _Layout(Struct, frozen=True, gc=False):
     template: bytes
 
 
-# Each upstream sends the same names in the same order. The cache is small, because keys can be large.
-@lru_cache(64)
-def _layout(name_lines: bytes, connection: bytes = b"") -> _Layout:
+def _layout(name_lines: bytes, connection: str = "") -> _Layout:
     spelled = name_lines.decode().split()
     names = [it.lower() for it in spelled]
-    kept = dict(
-        filter_response_headers(((it, connection.decode("latin-1")) for it in names), keeps_length=True)
-    )
+    # Of all values, only that of Connection decides what is forwarded.
+    kept = dict(filter_response_headers(((it, connection) for it in names), keeps_length=True))
     positions: dict[str, list[int]] = {}
     for position, name in enumerate(names):
         positions.setdefault(name, []).append(position)
-    template = "".join(
-        f"{it.replace('%', '%%')}: %b\r\n"
-        if name in kept and name not in ("date", "content-length")
-        else "%.0b"
-        for name, it in zip(names, spelled, strict=True)
-    )
+    copied = kept.keys() - {"date", "content-length"}
+    lines = (f"{it.replace('%', '%%')}: %b\r\n" if it.lower() in copied else "%.0b" for it in spelled)
     spelling = Spelling(zip(names, spelled, strict=True))
-    return _Layout(names, [it in kept for it in names], positions, spelling, template.encode())
+    return _Layout(names, [it in kept for it in names], positions, spelling, "".join(lines).encode())
+
+
+#: Each upstream sends the same names in the same order. Only layouts of a usual size are cached.
+_cached_layout: Final = lru_cache(64)(_layout)
 
 
 class ResponseFields:
@@ -55,11 +53,12 @@ class ResponseFields:
 
     def __init__(self, raw: list[bytes]) -> None:
         self._values = raw[1::2]
-        self._layout = _layout(name_lines := b"\n".join(raw[::2]))
+        name_lines = b"\n".join(raw[::2])
+        self._layout = _cached_layout(name_lines) if len(name_lines) <= KIB else _layout(name_lines)
         self.spelling = self._layout.spelling
         """The lower-case names of all fields, with the way in which the upstream wrote each."""
         if (connection := self.get("connection")) and connection not in _PLAIN_OPTIONS:
-            self._layout = _layout(name_lines, connection)
+            self._layout = _layout(name_lines, connection.decode("latin-1"))
 
     def get(self, name: str) -> bytes:
         """Return the values of the fields with a lower-case name, joined by commas, or b""."""

@@ -103,10 +103,8 @@ class HttpVisitor:
     def switch(self, fields: ResponseFields, upstream: UpstreamConnection) -> None:
         self._count_as_stream()
         headers = [it for it in self._changed(101, fields.headers()) if it[0] != "content-length"]
-        protocol = fields.get("upgrade").decode("latin-1")
-        self._stream = stream = self._exchange.switch_protocols(
-            protocol, self._head(headers, fields.spelling)
-        )
+        protocol, names = fields.get("upgrade").decode("latin-1"), fields.spelling
+        self._stream = stream = self._exchange.switch_protocols(protocol, self._head(headers, names))
         self._switched_to, self.pass_on, self.part_bytes = upstream, stream.send_now, 4 * PART_MIN_BYTES
 
     async def write(self, part: bytes, more: bool) -> None:

@@ -189,16 +189,7 @@ class Exchange(Struct, eq=False):
     @property
     def head_key(self) -> Hashable:
         """A value that is equal for requests with the same client, version of HTTP and headers."""
-        connection = self.connection
-        is_plain = connection.tls is None
-        return (
-            connection.host,
-            connection.port,
-            is_plain,
-            self.http_version,
-            self.known.host,
-            *self._raw_fields,
-        )
+        return self.client, self.scheme, self.http_version, self.known.host, *self._raw_fields
 
     @property
     def may_switch(self) -> bool:

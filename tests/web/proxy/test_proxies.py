@@ -22,7 +22,7 @@ from dws.web.server.connection import Connection
 from dws.web.server.server import run_loop
 from dws.web.server.service import HttpService
 from dws.web.server.trusted_proxies import TrustedProxies
-from tests.web.proxy.test_relay import OK, SWITCH, Upstream
+from tests.web.proxy.test_relay import CHUNKED, OK, SWITCH, Upstream
 
 END = b"\r\n\r\n"
 UPGRADE = b"GET / HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: tcp" + END
@@ -97,6 +97,19 @@ def test_repeated_headers_do_not_carry_over_anything_else_from_the_earlier_reque
             assert "X-Key: new\r\n" in await forwarded()
             gateway.hides = True
             assert "Authorization" not in await forwarded()
+
+    run_loop(main())
+
+
+@pytest.mark.parametrize("trailer", [b"X-Secret: 1", b"X-Secret:"])
+def test_trailer_reaches_no_later_response_on_the_same_upstream_connection(trailer):
+    async def main():
+        async with visit() as (_, upstream, reader, writer):
+            writer.write((b"GET / HTTP/1.1\r\nHost: a.test" + END) * 2)
+            its_reader, its_writer = await upstream.answer(CHUNKED + b"0\r\n" + trailer + END)
+            await its_reader.readuntil(END)
+            its_writer.write(OK + b"Content-Length: 2" + END + b"ok")
+            assert b"secret" not in (await reader.readuntil(END + b"ok")).lower()
 
     run_loop(main())
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.web.proxy.response_fields import ResponseFields
+from dws.web.proxy.response_fields import ResponseFields, _cached_layout
 from dws.web.server.headers import response_head
 
 
@@ -25,3 +25,9 @@ def test_serialized_head_equals_that_of_the_decoded_headers(received, forwarded)
     assert fields.head(200, 7).lines == expected
     spelled = [(fields.spelling[name], value) for name, value in fields.headers()]
     assert response_head(200, spelled, 7).lines.lower() == expected.lower()
+
+
+def test_upstream_cannot_fill_the_memory_with_layouts_of_many_fields():
+    before = _cached_layout.cache_info()
+    fields = ResponseFields([it for number in range(1000) for it in (b"x%d" % number, b"1")])
+    assert (len(fields.headers()), _cached_layout.cache_info()) == (1000, before)
