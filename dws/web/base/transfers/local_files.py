@@ -154,13 +154,14 @@ class LocalFiles:
         raise TimeoutError
 
     def keep_open(self, page: Page, window: _Window) -> None:
-        is_first = not self.windows
+        if not self.windows:
+            self._closing = asyncio.get_running_loop().call_later(_OPEN_S, self._close_windows)
         if len(self.windows) < _OPEN_MAX:
             self.windows[page.name, page.version] = window
-        if is_first:
-            # In a thread, because closing a deleted file waits until its space is freed.
-            loop = asyncio.get_running_loop()
-            self._closing = loop.call_later(_OPEN_S, self._threads.submit, self.windows.clear)
+
+    def _close_windows(self) -> None:
+        windows, self.windows = self.windows, {}
+        self._threads.submit(windows.clear)  # closing a deleted file waits until its space is freed
 
     def is_intact(self, page: Page, window: _Window, start: int, end: int) -> bool:
         """Return True if a range of whole, cached blocks matches its checksums. Raises OSError."""

@@ -208,8 +208,8 @@ def test_popular_page_needs_a_thread_only_when_it_is_cold(serving, monkeypatch):
             jobs, run = [], gateway.files.run
             monkeypatch.setattr(gateway.files, "run", lambda *job: jobs.append(job) or run(*job))
             assert [await gateway.read() for _ in range(3)] == [PHOTO] * 3 and len(jobs) == 1
-            monkeypatch.setattr(page_cache, "cold_ranges", lambda _, *span: [span] * (len(jobs) == 1))
-            assert await gateway.read() == PHOTO and len(jobs) == 2
+            monkeypatch.setattr(page_cache, "cold_ranges", lambda _, *span: [span])  # as ZFS always reports
+            assert await gateway.read() == PHOTO and len(jobs) > 1 and not gateway.fetched_chunks()
 
     monkeypatch.setattr(local_files, "_OPEN_S", 120.0)
     asyncio.run(check())
