@@ -20,7 +20,7 @@ from dws.web.server.headers import HttpError
 from tests.doctor.alerts.receivers import Webhook
 from tests.doctor.bulk_records import leave_record
 from tests.support.waiting import until
-from tests.web.console.api_client import Api, deploy_body, stored
+from tests.web.console.api_client import Api, deploy_body, fetch, stored, tree
 
 #: The changing routes that need no facts, each with the precondition that it has instead.
 OTHERWISE_GUARDED = {
@@ -305,3 +305,136 @@ def test_new_key_does_not_inherit_the_requests_of_its_name(cluster, api, client,
 @pytest.mark.slow
 def test_malformed_facts_are_an_error(api):
     assert send(api, "GET session", ["file"], {}).status == 400
+
+
+def is_refused(console, *words):
+    """Wait until the page has reported a refusal, closed its dialog and loaded the current state."""
+    console.sees("in the meantime, so this change was not made", *words)
+    until(lambda: not console.all("dialog"), "the dialog is closed")
+    console.settled()
+
+
+@pytest.mark.slow
+def test_page_refuses_to_restore_delete_publish_or_revoke_what_it_has_not_shown(
+    console, cluster, api, client, bucket, customer
+):
+    name, key = f"{bucket}a.txt", customer.key.name
+    for content in (b"first", b"second"):
+        client.put({name: content})
+    first = api.ok("GET", "versions", name=name)["versions"][-1]["version"]
+    console.sign_in(cluster.admin_key)
+    console.go("files", name=name)
+    client.put({name: b"from a colleague"})
+    console.click(f"Restore version {first}")
+    console.confirm("Restore")
+    is_refused(console, f"Another version of {name}", "from a colleague")
+    console.photograph("stale-restore")
+
+    console.click("Delete")
+    console.sees("You can undo this")
+    client.set_bucket(bucket, history_s=0)
+    console.confirm("Delete")
+    is_refused(console, "was turned off", "This folder keeps no history")
+    assert client.get(name) == b"from a colleague"
+
+    site = SimpleNamespace(api=api, bucket=f"{bucket}www/")
+    deploy(site, b"preview", preview="true")
+    console.go("sites", site=site.bucket)
+    deploy(site, b"newer")
+    console.click("Publish release 1")
+    is_refused(console, "Release 2 is live")
+    console.click("Publish release 1")
+    console.sees("Release 1 is live")
+
+    console.go("access")
+    console.click(f"Revoke {key}")
+    console.settled()
+    client.revoke_access_key(key)
+    new = client.create_access_key(key, read=[bucket])
+    console.confirm("Revoke")
+    is_refused(console, f"Another key has taken the name {key}", new.key.id)
+    assert Api(api.url, new.token).send("GET", "session").status == 200
+
+
+@pytest.mark.slow
+def test_user_can_find_and_withdraw_a_share_link(console, client, bucket, customer):
+    client.put({(name := f"{bucket}offer.txt"): b"offer"})
+    console.sign_in(customer)
+    console.go("files", name=name)
+    console.click("Share")
+    console.photograph("share")
+    console.confirm("Create link")
+    url = console.copyable("link")
+    console.dismiss("Close")
+    until(lambda: console.rows("Share links") == [name], "the link is listed")
+    console.photograph("file-links")
+    console.go("access")
+    console.photograph("access-links")
+    assert fetch(url).body == b"offer"
+    console.click(f"Withdraw the link to {name}")
+    console.confirm("Withdraw")
+    console.sees("Withdrew the link", "There are no share links")
+    assert fetch(url).status == 403
+
+
+@pytest.mark.slow
+@pytest.mark.release
+def test_other_dialogs_send_what_they_have_shown(console, cluster, api, client, bucket, upstream, tmp_path):
+    name, host, site = f"{bucket}a", f"{bucket[1:-1]}.test", SimpleNamespace(api=api, bucket=f"{bucket}www/")
+    client.put({name: b"a", f"{bucket}d/a": b"a"})
+    console.sign_in(cluster.admin_key)
+
+    def confirm_after(change, label):
+        until(lambda: console.all("dialog[open]"), "the dialog is open")
+        console.settled()
+        change()
+        console.script("document.getElementById('notice').replaceChildren()")
+        console.click(label)
+        is_refused(console)
+
+    console.go("files", path=bucket)
+    console.click("Share a")
+    confirm_after(lambda: client.put({name: b"b"}), "Create link")
+    console.click("Rename a")
+    console.type("name", "b")
+    confirm_after(lambda: client.put({name: b"c"}), "Rename")
+    console.click("Delete d/")
+    confirm_after(lambda: client.put({f"{bucket}d/b": b""}), "Delete")
+
+    console.drop(tree(tmp_path, {"a": b"mine"}) / "a")
+    console.sees("Already exists")
+    client.put({name: b"theirs"})
+    console.click(f"Replace {name}")
+    console.sees(f"Another version of {name}")
+    assert client.get(name) == b"theirs"
+    console.click(f"Replace {name}")
+    until(lambda: client.get(name) == b"mine", "the file is replaced")
+
+    console.go("access")
+    console.click(f"Settings of {bucket[1:-1]}")
+    console.type("quota", "5")
+    confirm_after(lambda: client.set_bucket(bucket, quota_bytes=10**9), "Save")
+
+    deploy(site, b"one")
+    client.add_domain(host, to=site.bucket)
+    console.go("sites", site=site.bucket)
+    console.drop(tree(tmp_path / "www", {"index.html": b"mine"}))
+    confirm_after(lambda: deploy(site, b"two"), "Deploy")
+    console.click(f"Remove {host}")
+    confirm_after(lambda: client.add_proxy(f"{host}/api", [upstream]), "Remove")
+    console.click("Add domain")
+    console.type("host", host)
+    console.sees(f"This domain now leads to {site.bucket}")
+    console.photograph("move-domain")
+    console.control("move").click()
+    confirm_after(lambda: client.set_domain(host, hsts_s=60), "Add")
+    console.click("Set password")
+    console.type("user", "ann")
+    console.type("password", "mine")
+    confirm_after(lambda: client.set_password(site.bucket, "ann", "theirs"), "Set password")
+    console.click(f"Remove the password of ann for {site.bucket}")
+    confirm_after(lambda: client.set_password(site.bucket, "bob", "theirs"), "Remove")
+
+    console.go("proxies", name=f"{host}/api")
+    console.click("Remove proxy")
+    confirm_after(lambda: client.set_proxy(f"{host}/api", timeout_s=9), "Remove")
