@@ -309,7 +309,7 @@ def test_malformed_facts_are_an_error(api):
 
 def is_refused(console, *words):
     """Wait until the page has reported a refusal, closed its dialog and loaded the current state."""
-    console.sees("in the meantime, so this change was not made", *words)
+    console.sees("in the meantime, so the request was refused", *words)
     until(lambda: not console.all("dialog"), "the dialog is closed")
     console.settled()
 
@@ -357,6 +357,7 @@ def test_page_refuses_to_restore_delete_publish_or_revoke_what_it_has_not_shown(
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_user_can_find_and_withdraw_a_share_link(console, client, bucket, customer):
     client.put({(name := f"{bucket}offer.txt"): b"offer"})
     console.sign_in(customer)

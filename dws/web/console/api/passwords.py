@@ -52,7 +52,7 @@ async def list_passwords(call: Call) -> Document:
             found.append(_document(it) | {"user": None, "set_at": None, "urls": []})
     may_change = caller.may(Action.CHANGE_PASSWORD, path)
     folder = None if is_domain else folder_document(call, path)
-    seen = shown(_fact(caller, resolved_prefix(caller.config, path))) if may_change else {}
+    seen = shown(_fact(caller, DOMAIN_SCOPES + path if is_domain else path)) if may_change else {}
     return {"passwords": found, "may_change": may_change, "folder": folder} | seen
 
 

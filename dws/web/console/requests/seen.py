@@ -162,7 +162,7 @@ class GuardedClient(AsyncClient):
         if self.newest is not None:
             records = [it.record for it in await self.stat(names) if it]
             if later := next((it for it in records if it.version > self.newest), None):
-                raise changed(f"the deletion has stopped, because {later.name} was stored")
+                raise changed(f"{later.name} was stored")
             names = [it.name for it in records]
             self._versions |= {it.name: it.version for it in records}
         if (checks := self._setting_checks()) and all(map(self._versions.get, names)):

@@ -61,7 +61,7 @@ function failure(status, body) {
     // A reverse proxy's error page is not JSON, so the status is all that is known.
   }
   if (status === 401 && hasKey()) signOut(text);
-  if (status === 412) text += ", so this change was not made. Look at the current state before you try again.";
+  if (status === 412) text += ", so the request was refused. Look at the current state before you try again.";
   return new ApiError(status, status === 503 ? `the cluster is busy or unreachable, so try again in a moment (${text})` : text, option, hazards);
 }
 
