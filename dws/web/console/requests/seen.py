@@ -19,6 +19,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ABSENT, Action, PageStat, Step
 from dws.protocol.names import CONFIG_PREFIX, format_version
+from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import SiteState
 from dws.sdk.async_client import AsyncClient
 from dws.tenancy.config import ClusterConfig
@@ -177,7 +178,7 @@ class GuardedClient(AsyncClient):
             return await super().remove(names, conditions=conditions, **options)
 
     def _setting_checks(self) -> list[Step]:
-        settings = (it for it in self._versions.items() if it[0].startswith(CONFIG_PREFIX))
+        settings = (it for it in self._versions.items() if kind_of(it[0]) is Kind.CONFIG)
         return [Step(Action.CHECK, name, condition=version) for name, version in settings]
 
     @asynccontextmanager
