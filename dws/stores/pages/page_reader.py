@@ -248,6 +248,10 @@ class PageReader:
                 return self._files.read_cached(key, offset, max(0, min(length, rows.record.size - offset)))
         return None
 
+    def extent(self, name: str, version: int) -> bytes | None:
+        """Return the packed (segment, offset, size) of a small page, or None if it is in no segment."""
+        return self._extent(record_key(name, version))
+
     def record(self, name: str, version: int) -> Record | None:
         return self._record(record_key(name, version))
 

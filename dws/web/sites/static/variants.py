@@ -103,7 +103,7 @@ class VariantSelector:
         Files with different access rules are ignored, and so are the stored files of a bucket that is not a
         site. The caller must verify their content.
         """
-        choice, site_files = target.released and target.released.choice, self._link.site_files
+        choice, site_files = target.released.choice if target.released else None, self._link.site_files
         own = target.name
         names = {encoding: own + end for encoding, end in SUFFIXES.items() if not page_name_error(own + end)}
         # A 404 page is not worth another lookup for each missing URL.
