@@ -2,21 +2,24 @@
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
+import logging
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from websockets.asyncio.client import connect
-from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import WebSocketException
+from websockets.sync.server import ServerConnection, serve
 
 from loadgen.bench import table
 from loadgen.bench.checked_requests import SERVER_NAME, get, send, tls_context
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.everyday.trial import Trial, trials
 from loadgen.bench.one_host.servers import LOOPBACK, Caddy, DwsHost
-from loadgen.bench.peers import Nginx, free_port, h2load
+from loadgen.bench.peers import Nginx, h2load
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_files
@@ -28,7 +31,7 @@ _WARM_UP_SITE: Final = "warm-up.localhost"
 _CONNECTIONS: Final = 8
 _TIMEOUT_S: Final = 120.0
 _AFTER_DEPLOY_S: Final = 2.0
-_NGINX_SERVER: Final = "default_type application/json; keepalive_requests 100000000;"
+_NGINX: Final = "default_type application/json; keepalive_requests 100000000;"
 _CADDY_DIRECTIVES: Final = """\
 encode zstd gzip
     @app host {app}
@@ -72,7 +75,7 @@ def _site(trial: Trial, server: DwsHost | Caddy, root: Path) -> None:
     _get_compressed(trial, "compress-again", url, domain, scripts, list(scripts) * 10)
 
 
-def _proxy(trial: Trial, url: str, root: Path, echo_port: int) -> None:
+def _proxy(trial: Trial, url: str, root: Path) -> None:
     rows = [{"id": number, "name": word} for number, word in enumerate(trial.text(10_000).decode().split())]
     files = {"/tiny": b"{}", "/report": json.dumps(rows).encode()}
     write_files(root, files)
@@ -83,9 +86,9 @@ def _proxy(trial: Trial, url: str, root: Path, echo_port: int) -> None:
         messages = [trial.blob(size_bytes)] * trial.count(count)
         try:
             with trial.job(job):
-                asyncio.run(_chat(trial, int(url.rpartition(":")[2]), echo_port, messages))
+                asyncio.run(_chat(trial, int(url.rpartition(":")[2]), messages))
         except (OSError, WebSocketException) as error:
-            raise DriverFailed(f"a WebSocket through {url} failed: {error!r}") from error
+            raise DriverFailed(f"a WebSocket through {url} failed: {error}") from error
 
 
 def _get_compressed(
@@ -102,12 +105,8 @@ def _get_compressed(
         trial.require(decode is not None and decode(response.body) == files[path], f"the compressed {path}")
 
 
-async def _chat(trial: Trial, port: int, echo_port: int, messages: Sequence[bytes]) -> None:
+async def _chat(trial: Trial, port: int, messages: Sequence[bytes]) -> None:
     """Send the messages on each connection through the proxy, and wait for the echo of each."""
-
-    async def echo(connection: ServerConnection) -> None:
-        async for message in connection:
-            await connection.send(message)
 
     async def talk() -> None:
         async with connect(url, host=LOOPBACK, port=port, proxy=None, ssl=tls, compression=None) as proxy:
@@ -116,15 +115,29 @@ async def _chat(trial: Trial, port: int, echo_port: int, messages: Sequence[byte
                 trial.require(await proxy.recv() == message, "a WebSocket message")
 
     url, tls = f"wss://{_APP}:{port}/echo", tls_context()
-    async with asyncio.timeout(_TIMEOUT_S), serve(echo, LOOPBACK, echo_port, compression=None):
+    async with asyncio.timeout(_TIMEOUT_S):
         await asyncio.gather(*(talk() for _ in range(_CONNECTIONS)))
+
+
+@contextmanager
+def _echo_server() -> Iterator[str]:
+    """Yield the URL of a WebSocket server. It also runs between jobs, or a proxy would mark it as down."""
+
+    def echo(connection: ServerConnection) -> None:
+        for message in connection:
+            connection.send(message)
+
+    # The library would log each of a proxy's health checks as a failed handshake.
+    (log := logging.getLogger(__name__)).disabled = True
+    with serve(echo, LOOPBACK, 0, compression=None, logger=log) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://{LOOPBACK}:{server.socket.getsockname()[1]}"
 
 
 def _measure(side: str, run: Run, directory: Path) -> None:
     certificate = self_signed(directory / "server", SERVER_NAME, _WARM_UP_SITE, _APP)
-    sites, app_files, echo_port = directory / "sites", directory / "app", free_port()
-    echo_url = f"http://{LOOPBACK}:{echo_port}"
-    with Nginx(directory / "nginx", app_files, server_config=_NGINX_SERVER) as upstream:
+    sites, app_files = directory / "sites", directory / "app"
+    with Nginx(directory / "nginx", app_files, server_config=_NGINX) as upstream, _echo_server() as echo_url:
         directives = _CADDY_DIRECTIVES.format(app=_APP, echo=echo_url, upstream=upstream.url)
         with (
             Caddy(run, directory / side, sites, certificate, directives=directives)
@@ -137,7 +150,7 @@ def _measure(side: str, run: Run, directory: Path) -> None:
                     client.add_proxy(f"{_APP}/echo", [echo_url])
             for trial in trials(run, side, server.processes):
                 _site(trial, server, sites)
-                _proxy(trial, server.url, app_files, echo_port)
+                _proxy(trial, server.url, app_files)
 
 
 WEB_JOB_STAGES: Final[Stages] = tuple(
