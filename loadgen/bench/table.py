@@ -168,7 +168,10 @@ MANY_FILES_ROWS: Final = {
     for kind in ("ordered", "random")
 }
 MANY_FILES: Final = {key: row for rows in MANY_FILES_ROWS.values() for key, row in rows.items()}
-_PROXY_JOBS: Final = {"posts": "4,000 POSTs", "down": "200 MB down", "up": "200 MB up"}
+_PROXY_JOBS: Final = {
+    "posts": "4,000 POSTs", "logins": "4,000 GETs with forward_auth",
+    "down": "200 MB down", "up": "200 MB up",
+}  # fmt: skip
 PROXIES: Final = {
     "proxy-memory": ("dws host: memory added by ten proxies", "MiB"),
     **{
@@ -179,6 +182,7 @@ PROXIES: Final = {
     "proxy-failed-get": ("dws proxy: failed GETs while an upstream restarts", "requests"),
     "proxy-failed-post": ("dws proxy: failed POSTs while an upstream restarts", "requests"),
     "proxy-site-alone": ("dws host: a static site alone", "requests/s"),
+    "proxy-site-guarded": ("dws host: a static site behind an address list and a rate limit", "requests/s"),
     "proxy-site-beside": ("dws host: a static site beside a proxied download", "requests/s"),
 }
 #: Each task's title, the program to compare with, and the highest acceptable ratio of their times.
@@ -313,7 +317,10 @@ _PROXY_GOALS: Final = (
     *(
         Goal(f"host-proxy-{job}", f"caddy-proxy-{job}", 1.5, f"proxy, {title}: CPU vs Caddy", at_most=True)
         for job, title in _PROXY_JOBS.items()
+        if job != "logins"
     ),
+    Goal("host-proxy-logins", "caddy-proxy-logins", 1, "proxy with forward_auth: CPU vs Caddy", at_most=True),
+    Goal("proxy-site-guarded", "proxy-site-alone", 0.9, "a site with an address list and a limit vs alone"),
     Goal("proxy-failed-get", "", 0, "failed GETs while an upstream restarts", at_most=True),
     # A POST is never repeated, so each of the 32 connections may lose the one that it had in flight.
     Goal("proxy-failed-post", "", 32, "failed POSTs while an upstream restarts", at_most=True),

@@ -12,6 +12,7 @@ from statistics import median
 from typing import Final
 
 from dws.protocol.limits import MIB
+from dws.tenancy.records import Rule
 from loadgen.bench.checked_requests import get, head, send
 from loadgen.bench.comparison import CONNECTIONS, Sender, compare, in_turn, turn_count
 from loadgen.bench.driving import DriverFailed
@@ -25,6 +26,7 @@ from loadgen.bench.traffic import Traffic
 from patterns.zeromq import interrupts
 
 _DOMAINS: Final = [f"app{number}.test" for number in range(10)]
+_LOGIN_DOMAIN: Final = _DOMAINS[1]
 _REQUESTS: Final = 4_000
 _FORM: Final = "a=1&" * 100
 _LARGE_BYTES: Final = 191 * MIB  # 200 MB
@@ -36,9 +38,23 @@ _TIMEOUT_S: Final = 60.0
 _OUTAGE_LOAD_S: Final = 5
 
 _NGINX_HTTP: Final = "keepalive_requests 100000000; client_max_body_size 0; dav_methods PUT;"
-_NGINX_SERVER: Final = f'location ~ ^/(api|pool)/ {{ return 200 "$server_port {"x" * 2_000}"; }}'
+_NGINX_SERVER: Final = f"""
+    location ~ ^/(api|pool)/ {{ return 200 "$server_port {"x" * 2_000}"; }}
+    location /auth {{ add_header Remote-User ann; return 204; }}
+"""
 # By default Caddy keeps fewer idle connections, and asks its upstream for gzip.
 _CADDY_TRANSPORT: Final = "transport http {\nkeepalive_idle_conns_per_host 128\ncompression off\n}"
+_CADDY_PROXY: Final = """\
+reverse_proxy {upstream} {{
+        {transport}
+    }}
+    @login host {login}
+    forward_auth @login {upstream} {{
+        uri /auth
+        copy_headers Remote-User
+        {transport}
+    }}
+"""
 
 
 class _Upstream(Nginx):
@@ -69,13 +85,12 @@ class _Visitor:
         self._curl = [find("curl", "Debian package curl"), "-sSf", "--http2", "--cacert", str(certificate)]
         self._curl += ["-H", f"Host: {_DOMAINS[0]}", "-o", os.devnull]
 
-    def post(self) -> None:
-        """Send forms over HTTP/2. Each has a new URL, so that no cached route applies."""
-        urls, form = self._directory / "urls", self._directory / "form"
+    def request(self, domain: str, *flags: str) -> None:
+        """Send small requests over HTTP/2. Each has a new URL, so that no cached route applies."""
+        urls = self._directory / "urls"
         lines = (f"{self.server.url}/api/{os.urandom(6).hex()}\n" for _ in range(_REQUESTS))
         urls.write_text("".join(lines), "utf-8")
-        form.write_text(_FORM, "ascii")
-        h2load(f"-n{_REQUESTS}", "-m16", "-H", f":authority: {_DOMAINS[0]}", "-i", str(urls), "-d", str(form))
+        h2load(f"-n{_REQUESTS}", "-m16", "-H", f":authority: {domain}", "-i", str(urls), *flags)
 
     def download(self, *, is_paced: bool = False) -> float:
         """Download the large file, and return the bytes per second."""
@@ -142,39 +157,51 @@ def _add_proxies(host: DwsHost, pool: Sequence[_Upstream]) -> float:
         send(host.url, [get("/api/", host=domain) for domain in _DOMAINS])
         added_bytes = family_memory(host.processes).total() - before_bytes
         client.add_proxy(f"{_DOMAINS[0]}/pool", [upstream.url for upstream in pool])
+        login = Rule(forward_auth=f"{pool[0].url}/auth", copy_headers=("Remote-User",))
+        client.set_domain(_LOGIN_DOMAIN, rules=[login])
     return added_bytes / MIB
 
 
 def _measure_site(run: Run, host: DwsHost, visitor: _Visitor, directory: Path) -> None:
-    """Measure the rate of a stored page alone, and beside a proxied download."""
+    """Measure the rate of a stored page alone, behind guards, and beside a proxied download."""
     with host.client(_TIMEOUT_S) as client:
         client.create_bucket("site", public=True)
         client.put({"/site/photo.jpg": (photo := os.urandom(20_000))})
         client.add_domain("site.test", to="/site")
+        client.add_domain("guarded.test", to="/site")
+        guards = Rule(allow=("10.0.0.0/8", "2001:db8::/32", LOOPBACK), rate_limit="1000000/s")
+        client.set_domain("guarded.test", rules=[guards], allow_public=True)
     send(host.url, [request := get("/photo.jpg", photo, host="site.test")])
     traffic = Traffic(([request.message.decode()],))
     alone = Sender("proxy-site-alone", host.url, traffic, directory)
     beside = _SenderBesideDownload("proxy-site-beside", traffic, visitor, directory)
+    guarded_traffic = Traffic(([get("/photo.jpg", host="guarded.test").message.decode()],))
+    guarded = Sender("proxy-site-guarded", host.url, guarded_traffic, directory)
     alone.send(CONNECTIONS)
-    compare(run, [sender for sender in (alone, beside) if run.wants(sender.key)])
+    compare(run, [sender for sender in (alone, guarded, beside) if run.wants(sender.key)])
     if beside.download_rates:
         run.say(f"  those downloads ran at {median(beside.download_rates) / 1e6:.0f} MB/s")
 
 
 def measure_proxies(run: Run, directory: Path) -> None:
     run.say("a dws host and Caddy pass requests to nginx")
-    root = directory / "root"
+    root, form = directory / "root", directory / "form"
     root.mkdir()
+    form.write_text(_FORM, "ascii")
     write_random(root / "large", 16 * MIB if run.result.small else _LARGE_BYTES)
     certificate = self_signed(directory / "server", LOOPBACK)
     jobs: dict[str, Callable[[_Visitor], object]] = {
-        "posts": _Visitor.post, "down": _Visitor.download, "up": _Visitor.upload,
+        "posts": lambda visitor: visitor.request(_DOMAINS[0], "-d", str(form)),
+        "logins": lambda visitor: visitor.request(_LOGIN_DOMAIN),
+        "down": _Visitor.download, "up": _Visitor.upload,
     }  # fmt: skip
     samples: dict[str, list[float]] = defaultdict(list)
     with ExitStack() as stack:
         pool = [stack.enter_context(_Upstream(directory / f"nginx-{number}", root)) for number in range(3)]
         run.result.versions["nginx"] = pool[0].version
-        directives = f"reverse_proxy {pool[0].url} {{\n{_CADDY_TRANSPORT}\n}}"
+        directives = _CADDY_PROXY.format(
+            upstream=pool[0].url, transport=_CADDY_TRANSPORT, login=_LOGIN_DOMAIN
+        )
         caddy = Caddy(run, directory / "caddy", root, certificate, directives=directives, one_thread=True)
         stack.enter_context(caddy)
         host = stack.enter_context(DwsHost(run, directory / "host", certificate))
@@ -191,7 +218,7 @@ def measure_proxies(run: Run, directory: Path) -> None:
             for method in ("GET", "POST"):
                 if run.wants(key := f"proxy-failed-{method.lower()}"):
                     samples[key].append(visitors["host"].failures(method, pool))
-        if run.wants("proxy-site-alone", "proxy-site-beside"):
+        if run.wants("proxy-site-alone", "proxy-site-guarded", "proxy-site-beside"):
             _measure_site(run, host, visitors["host"], directory)
     for key in filter(run.wants, samples):
         run.note(key, median(samples[key]))
