@@ -83,7 +83,7 @@ docs: $(STAMPS)/docs ## build the manual as a web site in dist/docs; a broken li
 
 # Exit status 1 means a missed target, 3 a missing program to compare with, and 4 a machine too busy for reliable
 # results.
-bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, nginx and SeaweedFS
+bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, Garage, nginx and SeaweedFS
 	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
 test: $(STAMPS)/collected ## run the fast tests in four processes, shuffled; ORDER=2 picks another order
