@@ -15,13 +15,16 @@ from selenium.webdriver.support.select import Select
 
 from dws.cli.program import program
 from tests.support import waiting
-from tests.web.sites.protocols import HTTP1, HTTP2
+from tests.web.sites.protocols import HTTP2
 
 #: Each poll costs CPU time in three processes of the browser.
 until = partial(waiting.until, every_s=0.05)
 in_both_roles = pytest.mark.parametrize("signed_in", ["admin", "customer"], indirect=True)
+#: With None, a test shares its cluster with the unmarked tests of its module.
 also_over_https = pytest.mark.parametrize(
-    "cluster", [HTTP1, pytest.param(HTTP2, marks=pytest.mark.release, id="https")], indirect=True
+    "cluster",
+    [pytest.param(None, id="http"), pytest.param(HTTP2, marks=pytest.mark.release, id="https")],
+    indirect=True,
 )
 
 _FIND = """

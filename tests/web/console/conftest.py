@@ -18,7 +18,7 @@ def cluster(request, tmp_path_factory, uses_tunnel):
 
     For tests that are marked `also_over_https`, there is a second cluster with TLS and two hosts.
     """
-    directory, protocol = tmp_path_factory.mktemp("console"), getattr(request, "param", HTTP1)
+    directory, protocol = tmp_path_factory.mktemp("console"), getattr(request, "param", None) or HTTP1
     options = {"uses_tunnel": uses_tunnel} if protocol == HTTP1 else {"hosts": 2}
     with launch(directory, *flags_for(protocol, directory), **options) as running:
         running.admin_key = running.admin.create_access_key("admin", admin=True)

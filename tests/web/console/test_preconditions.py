@@ -21,6 +21,7 @@ from tests.doctor.alerts.receivers import Webhook
 from tests.doctor.bulk_records import leave_record
 from tests.support.waiting import until
 from tests.web.console.api_client import Api, deploy_body, fetch, stored, tree
+from tests.web.console.browser import also_over_https
 
 #: The changing routes that need no facts, each with the precondition that it has instead.
 OTHERWISE_GUARDED = {
@@ -315,6 +316,7 @@ def is_refused(console, *words):
 
 
 @pytest.mark.slow
+@also_over_https
 def test_page_refuses_to_restore_delete_publish_or_revoke_what_it_has_not_shown(
     console, cluster, api, client, bucket, customer
 ):
@@ -358,6 +360,7 @@ def test_page_refuses_to_restore_delete_publish_or_revoke_what_it_has_not_shown(
 
 @pytest.mark.slow
 @pytest.mark.release
+@also_over_https
 def test_user_can_find_and_withdraw_a_share_link(console, client, bucket, customer):
     client.put({(name := f"{bucket}offer.txt"): b"offer"})
     console.sign_in(customer)
@@ -380,6 +383,7 @@ def test_user_can_find_and_withdraw_a_share_link(console, client, bucket, custom
 
 @pytest.mark.slow
 @pytest.mark.release
+@also_over_https
 def test_other_dialogs_send_what_they_have_shown(console, cluster, api, client, bucket, upstream, tmp_path):
     name, host, site = f"{bucket}a", f"{bucket[1:-1]}.test", SimpleNamespace(api=api, bucket=f"{bucket}www/")
     client.put({name: b"a", f"{bucket}d/a": b"a"})
