@@ -318,6 +318,26 @@ def test_link_to_a_folder_leaves_out_later_files_and_ends_with_a_shared_one(api,
     assert own["expires_at"] <= time.time() + 61
 
 
+@pytest.mark.parametrize("only", [None, ["in/a"], ["in/"]])
+def test_restore_does_not_revive_a_link_to_a_folder(api, client, bucket, only):
+    client.set_bucket(bucket, history_s=3600)
+    shared, unselected = f"{bucket}in/a", f"{bucket}inner"
+
+    def delete_and_restore(name, version):
+        client.remove([name])
+        client.restore_version(name, version)
+
+    version = client.put({shared: b"a", unselected: b"b"}).version
+    for later in (f"{bucket}in/second", f"{bucket}in/third"):
+        url = link(api, bucket, only=only)
+        delete_and_restore(later, client.put({later: b"later"}).version)
+        if only:
+            delete_and_restore(unselected, version)
+        assert fetch(url).status == 200
+        delete_and_restore(shared, version)
+        assert fetch(url).status == 404
+
+
 def test_link_to_a_release_does_not_open_a_later_site_of_that_name(api, bucket):
     site = f"{bucket}www/"
     api.ok("POST", "deploys", deploy_body({"/index.html": b"shared"}), site=site)

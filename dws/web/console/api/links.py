@@ -6,7 +6,6 @@ from math import ceil
 from typing import Annotated, Final
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from dws.access.principal import Action
 from dws.errors import BadRequest, NotFound, OverBound
@@ -58,6 +57,7 @@ async def create_link(call: Call) -> Document:
         key=principal.key.id if principal.key else "", version=version_in(new.version), site=new.site,
         release=new.release, inline=new.inline, only=pack_selection(new.only) if new.only else "",
         expires=ceil(min(time.time() + min(new.valid_s, max_s), principal.expires_at)),
+        id=links.id_prefix(new.name) + secrets.token_hex(8) if new.listed else "",
     )  # fmt: skip
     pinned = await call.services.downloads.pinned(Download(new.name, link, call.caller))
     link = link if is_brief else pinned
@@ -65,7 +65,6 @@ async def create_link(call: Call) -> Document:
         await call.guarding_file(new.name)
     if new.listed:
         await _make_room(call, new.name)
-        link = replace(link, id=links.id_prefix(new.name) + secrets.token_hex(8))
         await links.store(new.name, link)
     url = links.url_for(Download(new.name, link, call.caller))
     return {"url": url, "expires_at": link.expires, "id": link.id or None}

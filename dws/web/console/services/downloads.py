@@ -22,9 +22,12 @@ from dws.deploy.rule_files import WITHHELD_HEADERS
 from dws.errors import DwsError, NotFound, OverBound
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
-from dws.protocol.limits import KIB, MIB
+from dws.protocol.limits import KIB, LIST_MAX_ENTRIES, MIB, TIME_MAX
+from dws.protocol.messages import Versions, View
+from dws.protocol.namespace import FILES
 from dws.sdk.calls import upload_batches
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
+from dws.sdk.paging import versions_of
 from dws.tenancy.records.restrictions import Right
 from dws.web.base.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.web.base.link import ClusterLink
@@ -94,7 +97,7 @@ class Downloads:
             return replace(download.link, state=(await self._page(download))[1])
         with Claim(self._transfers.requests, owner=_owner(download)) as memory:
             files = await self._zipped_files(download, memory)
-            state, newest = await in_thread(memory.owner, _state_of, files)
+            state, newest = await self._folder_state(download, files, memory.owner)
         return replace(download.link, state=state, newest=newest)
 
     async def has_ended(self, name: str, link: Link) -> bool:
@@ -132,10 +135,8 @@ class Downloads:
     async def _send_zip(self, request: Exchange, download: Download, memory: Claim) -> None:
         headers = [*_isolating_headers(download), ("content-type", "application/zip")]
         files = await self._zipped_files(download, memory)
-        if (
-            download.link.state
-            and download.link.state != (await in_thread(memory.owner, _state_of, files))[0]
-        ):
+        state = download.link.state
+        if state and state != (await self._folder_state(download, files, memory.owner))[0]:
             raise HttpError(404, _ENDED)
         members = self._members(download, files if request.method == "GET" else [])
         with Claim(self._share_of(request), memory.amount):
@@ -181,6 +182,20 @@ class Downloads:
         # A restore keeps the number of a version, but must not bring its links back.
         restored_in = found.revision.order if found.revision.earlier and not link.version else 0
         return found.version, fingerprint(found.version, restored_in)
+
+    async def _folder_state(
+        self, download: Download, files: Iterable[_ZippedFile], owner: str
+    ) -> tuple[str, int]:
+        """Return a zip file's state and its highest version. A restore keeps a version, but not its links."""
+        state, newest = await in_thread(owner, _state_of, files)
+        for path in download.link.selection if download.link.id and not download.link.release else ():
+            name = download.name + path
+            current = Versions(name, View.AT, LIST_MAX_ENTRIES, at=TIME_MAX, exact=not name.endswith("/"))
+            async for reply in versions_of(self._cluster.client, current, FILES):
+                for page in reply.versions:
+                    if page.revision.earlier and page.version <= newest:
+                        state = fingerprint(state, page.revision.order)
+        return state, newest
 
     async def _zipped_files(self, download: Download, memory: Claim) -> PackedList[_ZippedFile]:
         """Return the files of a zip file, and add the memory that its download needs to `memory`."""
