@@ -101,6 +101,16 @@ def added_file(it, route):
     )
 
 
+@case("DELETE folder")
+def restored_file(it, route):
+    name = f"{it.bucket}a"
+    first = it.client.put({name: b"first"}).version
+    it.client.put({name: b"second"})
+    it.client.put({f"{it.bucket}newest": b""})
+    read = seen_at(it, "folder-size", path=it.bucket)
+    return read, lambda: it.client.restore_version(name, first), {"path": it.bucket}, "replaced"
+
+
 @case("PATCH buckets")
 def changed_bucket(it, route):
     def change():

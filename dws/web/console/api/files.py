@@ -27,7 +27,7 @@ from dws.web.console.api.deploys import spool
 from dws.web.console.api.serving import active_release, has_releases, is_deployed, public_url, why_unseen
 from dws.web.console.requests.parameters import Parameters
 from dws.web.console.requests.responses import send_json
-from dws.web.console.requests.seen import contents_fact, file_fact, history_fact, shown
+from dws.web.console.requests.seen import contents_fact, file_fact, fingerprint, history_fact, shown
 from dws.web.console.services.file_sources import Entry, ReleaseFiles
 from dws.web.console.services.folder_pages import Order, Search, first_page, sorted_page
 from dws.web.console.services.spool import receive_files
@@ -112,12 +112,13 @@ async def folder_size(call: Call) -> Document:
     """Count the files that `remove_folder` would remove, up to a limit."""
     path = call.query(Folder).path
     call.caller.check_folder(path)
-    files, size_bytes, newest, has_more = 0, 0, 0, False
+    files, size_bytes, digest, has_more = 0, 0, "", False
     async for record in call.client.list(path, kinds=OBJECTS):
         if has_more := files == _COUNTED_FILES_MAX:
             break
-        files, size_bytes, newest = files + 1, size_bytes + record.size, max(newest, record.version)
-    contents = [] if has_more else [contents_fact(path, files, newest)]
+        files, size_bytes = files + 1, size_bytes + record.size
+        digest = fingerprint(digest, record.name, record.version)
+    contents = [] if has_more else [contents_fact(path, digest)]
     sizes = {"files": files, "size_bytes": size_bytes, "has_more": has_more}
     return folder_document(call, path, *contents) | sizes
 
@@ -127,15 +128,13 @@ async def remove_folder(call: Call) -> Document:
     path = (query := call.query(FolderChange)).path
     call.caller.check_folder(path, Action.DELETE)
     call.caller.check(Action.LIST, path)
-    guards, files, newest = list[str](), 0, 0
+    guards, digest, newest = list[str](), "", 0
     async for record in call.client.list(path, kinds=OBJECTS):
-        files, newest = files + 1, max(newest, record.version)
+        digest, newest = fingerprint(digest, record.name, record.version), max(newest, record.version)
         # The folder's passwords also apply to the releases of the sites within it.
         if can_protect(record.name):
             guards.append(record.name)
-    client = call.guarding(
-        contents := contents_fact(path, files, newest), history_fact(call.caller.config, path)
-    )
+    client = call.guarding(contents := contents_fact(path, digest), history_fact(call.caller.config, path))
     client.newest = newest if contents.name in call.seen.values else None
     first = await call.client.listing(path, kinds=OBJECTS)
     removed, check = {*guards, *(it.name for it in first.records)}, partial(call.caller.check, Action.DELETE)

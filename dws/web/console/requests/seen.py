@@ -66,8 +66,9 @@ def file_fact(name: str, version: int) -> Fact:
     return Fact("file", format_version(version), f"another version of {name} was stored", {name: version})
 
 
-def contents_fact(folder: str, files: int, newest: int) -> Fact:
-    return Fact("contents", f"{files} {newest}", f"files in {folder} were added, replaced or deleted")
+def contents_fact(folder: str, digest: str) -> Fact:
+    """`digest` covers each file's name and version, because a restored file has an old version."""
+    return Fact("contents", digest, f"files in {folder} were added, replaced or deleted")
 
 
 def history_fact(config: ClusterConfig, name: str) -> Fact:
