@@ -67,6 +67,22 @@ def test_requests_of_a_site_a_bucket_and_a_key_are_shown_as_text(console, cluste
     assert "good.txt" in console.text and "Recent requests" not in console.text
 
 
+def test_link_to_a_removed_bucket_is_not_logged_for_the_next_of_its_name(cluster, client, bucket):
+    def share(file):
+        client.put({bucket + file: b""})
+        return api.ok("POST", "links", name=bucket + file, valid_s=600)
+
+    api = Api(cluster.console, cluster.admin_key.token)
+    name, old = bucket[1:-1], share("former-customers-file")
+    api.ok("DELETE", "buckets", name=name, plan=api.ok("GET", "bucket-removal", name=name)["plan"])
+    api.ok("POST", "buckets", name=name)
+    withdrawn = share("withdrawn")
+    api.ok("DELETE", "links", id=withdrawn["id"])
+    assert [fetch(api.url + it["url"]).status for it in (old, withdrawn)] == [403, 403]
+    wait_logged(api, f"/share{bucket}withdrawn", bucket=name)
+    assert f"/share{bucket}former".encode() not in api.send("GET", "logs", bucket=name).body
+
+
 @pytest.mark.parametrize("has_keys", [True, False])
 def test_separate_console_shows_a_gateways_requests_but_not_its_own_reads(tmp_path, has_keys):
     with launch(tmp_path, layout=NodeCluster, webservers=1, keys=has_keys) as cluster:

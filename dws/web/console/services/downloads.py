@@ -234,6 +234,7 @@ class Downloads:
             pages = await self._locate(list({file.page for file in batch if file.page}), [])
             # A zip file can take hours, in which its key may be revoked or its bucket given to someone else.
             signer = await self._links.signer(download.name, download.link)
+            await self._links.check_not_withdrawn(download.link)
             if signer.principal.key != download.caller.principal.key:
                 raise HttpError(403, "the grants of this link's access key have changed; download it again")
             small = pages if sum(page.size for page in pages) <= _ZIP_BATCH_BYTES else []

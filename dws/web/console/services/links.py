@@ -114,15 +114,16 @@ class Links:
     async def verified(self, request: Exchange) -> Download:
         """Check the link in a request, but not its key's grants. Raises HttpError or DwsError."""
         name, link = request.path.removeprefix(LINKS), query_of(request, Link)
-        config = await self._watch.current()
-        request.key, request.bucket = config.key_name(link.key), known_bucket(config, name)
+        # The link of a removed bucket fails here, so the next bucket of that name does not see it in its log.
         caller = await self.signer(name, link)
+        request.key, request.bucket = caller.config.key_name(link.key), known_bucket(caller.config, name)
+        await self.check_not_withdrawn(link)
         if time.time() >= link.expires:
             raise HttpError(403, "this link has expired")
         return Download(name, link, caller)
 
     async def signer(self, name: str, link: Link) -> Caller:
-        """Return the caller who signed a link. Raises HttpError if the link was withdrawn or has ended."""
+        """Return the caller who signed a link. Raises HttpError if the signature no longer holds."""
         config = await self._watch.current()
         key = config.keys.get(link.key)
         try:
@@ -133,9 +134,11 @@ class Links:
             ) from None
         if not hmac.compare_digest(expected.encode(), link.signature.encode()):
             raise HttpError(403, "this link is not valid; check that it was copied whole, or ask for another")
+        return Caller(config, Principal.of_key(FrontEnd.CONSOLE, key) if key else KEYLESS)
+
+    async def check_not_withdrawn(self, link: Link) -> None:
         if link.id and not await self._client.internal.record(SHARE_LINKS + link.id):
             raise HttpError(403, "this link was withdrawn, or has expired")
-        return Caller(config, Principal.of_key(FrontEnd.CONSOLE, key) if key else KEYLESS)
 
     def _signature(self, key: AccessKey | None, name: str, link: Link) -> str:
         """Raises BadToken if the key is revoked, expired or unknown."""
