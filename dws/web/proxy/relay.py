@@ -45,6 +45,8 @@ REUSE_S: Final = 1.0
 CHECK_EVERY_S: Final = 0.5
 #: A request has failed if its visitor leaves after waiting this long. Few wait for the proxy's timeout.
 ABANDONED_AFTER_S: Final = 2.0
+#: Without a health path, only the first probe sends a request, and its result soon says nothing.
+ANSWER_SHOWN_S: Final = 60.0
 
 _T = TypeVar("_T")
 
@@ -155,6 +157,7 @@ class _Server(Struct, eq=False):
     idle: deque[tuple[UpstreamConnection, float]]
     answer: str = ""
     """What it answered to the last probe that sent a request."""
+    asked_at: float = -inf
     responded_at: float = -inf
     """When it last began a response, unless a connection has failed since."""
 
@@ -345,8 +348,10 @@ class Relay:
         else:
             report = await probe(self.proxy, server.upstream, self._connect, asks=asks)
         if report.state == UP:
-            server.answer = report.text or server.answer
-            report = UpstreamReport(UP, server.answer)
+            if report.text:
+                server.answer, server.asked_at = report.text, monotonic()
+            is_recent = monotonic() < server.asked_at + ANSWER_SHOWN_S
+            report = UpstreamReport(UP, server.answer if is_recent else "")
             if self.proxy.host and self._upstreams.needs_check(server, monotonic()):
                 status = await _home_status(self.proxy, server.upstream, self._connect)
                 self._upstreams.checked(server, status, monotonic())

@@ -625,6 +625,19 @@ async def test_status_decides_health_only_with_a_health_path(stage, health_path,
     assert text in report.text
 
 
+@staged
+async def test_first_answer_of_an_upstream_is_not_shown_for_good(stage, monkeypatch):
+    monkeypatch.setattr(upstream_set, "PROBE_EVERY_S", 0.02)
+    upstream = await stage.upstream().start()
+    proxy = Proxy("a.test", upstreams=(ProxyUpstream(upstream.url),))
+    stage.closing.append(relay := Relay(proxy, stage.connect))
+    await asyncio.gather(relay.first_probes(), upstream.answer(b"HTTP/1.1 500 No\r\n\r\n"))
+    assert "status 500" in relay.reports()[0].text
+    monkeypatch.setattr(relay_module, "ANSWER_SHOWN_S", 0.0)
+    await until(lambda: [(it.state, it.text) for it in relay.reports()] == [("up", "")])
+    assert upstream.requests.empty()
+
+
 @pytest.mark.parametrize(
     ("words", "status", "body", "state"),
     [
