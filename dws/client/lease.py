@@ -27,8 +27,9 @@ from dws.protocol.messages import Error, Held, Hold, Mark
 HOLD_TIMEOUT_S: Final = LEASE_MAX_S
 #: The fraction of a lease that is used. The rest is a margin for clock drift.
 _USED_SHARE: Final = 0.9
-#: The lease is released after this long without a read.
+#: The lease is released after this long without a read. Each change that waits for it shortens that time.
 IDLE_S: Final = 10.0
+_IDLE_PER_CHANGE_S: Final = 1.0
 #: Lookups that the host's catalog could answer earn the lease this much time each, up to a limit. A change
 #: uses up much more, because its writer waits for the holder, and the lease is taken once it can pay for one.
 _LOOKUP_EARNS_S: Final = 0.1
@@ -130,6 +131,8 @@ class Lease:
         sent_at, self._sent_at = self._sent_at, None
         assert sent_at is not None, "no lease request is in flight"
         if isinstance(answer, Held):
+            if now < self.until and not self._only_config and self.heard != answer.told:
+                self._read_at -= _IDLE_PER_CHANGE_S
             self._apply_invalidations(answer)
             self.count_changes(answer.told)
             self.until = sent_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf

@@ -94,3 +94,16 @@ def test_lease_that_lookups_have_earned_is_returned_after_three_writes():
     for decision in range(10, 14):
         tell(lease, decision, ["/b/a"])
     assert lease.poll(0.0).lease_s == 0
+
+
+@pytest.mark.parametrize(
+    ("only_config", "has_visitors", "is_kept"),
+    [(False, False, False), (False, True, True), (True, False, True)],
+)
+def test_lease_of_a_cache_is_returned_after_ten_writes_without_a_visitor(only_config, has_visitors, is_kept):
+    (lease := Lease(bytes(16), only_config)).covers((), 0.0)
+    for decision in range(11):
+        if has_visitors:
+            lease.covers((), 0.0)
+        tell(lease, decision, ["/b/a"])
+    assert bool(lease.poll(0.0).lease_s) == is_kept
