@@ -28,6 +28,8 @@ from dws.web.base.link import ClusterLink
 _log = logging.getLogger("dws.gateway")
 
 _REFRESH_EVERY_S: Final = 0.05
+#: The first attempt to read the catalog only starts the thread that opens it.
+_RETRY_S: Final = 0.002
 #: A state of the catalog is dropped at this age, so that an idle process has none of it in memory.
 _KEEP_S: Final = 2.0
 
@@ -72,14 +74,15 @@ class HostCatalog:
     def _refresh(self) -> float:
         """Move on to the catalog's latest state if that is due, and return the time."""
         self._link.lease.poll()
-        if self._refreshed_at + _REFRESH_EVERY_S < (now := lease_clock()) < self._link.lease.state.until:
+        due_at = self._refreshed_at + (_RETRY_S if self._snapshot is None else _REFRESH_EVERY_S)
+        if due_at < (now := lease_clock()) < self._link.lease.state.until:
             self._refreshed_at = now
             try:
                 self._open(self._file.snapshot(ROWS))
             except (DwsError, msgspec.DecodeError) as error:
                 _log.debug("cannot read this host's catalog: %s", error)
                 self._drop()
-            if self._reads.needs_reply() and not self._is_asking:
+            if self._snapshot is not None and self._reads.needs_reply() and not self._is_asking:
                 self._is_asking = True
                 self._link.lookups.locate(CONFIG_PREFIX).add_done_callback(self._answered)
         return now

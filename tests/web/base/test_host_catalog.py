@@ -36,7 +36,9 @@ def copy(tmp_path):
 
 @pytest.fixture
 def catalog(copy, monkeypatch):
-    monkeypatch.setattr(host_catalog, "_REFRESH_EVERY_S", -1.0)
+    # A gateway that has no state of the catalog does not wait for the regular refresh.
+    monkeypatch.setattr(host_catalog, "_REFRESH_EVERY_S", 1e9)
+    monkeypatch.setattr(host_catalog, "_RETRY_S", -1.0)
     link, lease = Mock(), Lease(bytes(16))
     lease.heard, lease.until = MARK, inf
     link.lease.state, link.calls.directory.servers = lease, {1: None}
