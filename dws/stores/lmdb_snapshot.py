@@ -53,7 +53,11 @@ class Unreadable(Unavailable):
     """A block is not in memory, is malformed, or may have been overwritten."""
 
 
-class _Block:
+class _Block(dict[int, bytes]):
+    """A block of the B-tree. It maps the offset of a node to its key, which is decoded on first use."""
+
+    __slots__ = ("data", "is_leaf", "nodes")
+
     def __init__(self, number: int, data: bytes) -> None:
         found, kind, end = _BLOCK.unpack_from(data)
         if found != number or kind not in (_BRANCH, _LEAF) or end % 2 or end <= _BLOCK.size:
@@ -65,6 +69,10 @@ class _Block:
 
     def key_at(self, node: int) -> bytes:
         return self.data[node + 8 : node + 8 + _NODE.unpack_from(self.data, node)[2]]
+
+    def __missing__(self, node: int) -> bytes:
+        key = self[node] = self.key_at(node)
+        return key
 
 
 class Snapshot:
@@ -101,7 +109,9 @@ class Snapshot:
     def block(self, number: int) -> _Block:
         if (block := self._blocks.get(number)) is None:
             if len(self._blocks) * self._block_bytes >= _CACHE_BYTES:
-                self._blocks.clear()
+                # Most searches need the same few branches, but another leaf.
+                branches = {at: it for at, it in self._blocks.items() if not it.is_leaf}
+                self._blocks = branches if 2 * len(branches) <= len(self._blocks) else {}
             block = self._blocks[number] = _Block(number, self.read_block(number, 0, self._block_bytes))
         return block
 
@@ -183,7 +193,7 @@ class Cursor:
             return False
         block = self._snapshot.block(self._snapshot.root)
         while not block.is_leaf:
-            block = self._enter(block, bisect_right(block.nodes, key, 1, key=block.key_at) - 1)
+            block = self._enter(block, bisect_right(block.nodes, key, 1, key=block.__getitem__) - 1)
         path.append((block, index := bisect_left(block.nodes, key, key=block.key_at)))
         return index < len(block.nodes)
 
