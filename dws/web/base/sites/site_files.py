@@ -187,6 +187,9 @@ class SiteFiles:
         if (manifest := self._manifests.get(release.manifest)) is None:
             manifest = await self._blob(self._manifests, site, release.manifest, read_manifest)
         if (part := self._parts.get(digest := manifest.part_of(path))) is None:
+            # Most names of precompressed files do not exist, and each is listed in another part.
+            if (index := self._indexes.get((site, release.manifest))) and not index.may_have(site + path):
+                return None
             part = await self._blob(self._parts, site, digest, read_part)
         file = part.get(path)
         return None if file is None else blob_name(site, file.digest)
