@@ -131,7 +131,7 @@ function render() {
 // The buttons are rebuilt only when they change, so that they keep the focus during an upload.
 function showControls(having) {
   const failed = having("failed"), existing = having("exists"), heldBack = queue.isBusy ? [] : having("waiting");
-  const state = JSON.stringify([queue.isBusy, failed.map(item => item.name), existing.length, heldBack.length]);
+  const state = JSON.stringify([queue.isBusy, [...failed, ...existing].map(item => [item.name, item.state, item.error]), heldBack.length]);
   if (state === shownProblems) return;
   shownProblems = state;
   const skipRest = () => queue.skip(having("waiting", "sending"));
