@@ -436,7 +436,8 @@ def test_other_dialogs_send_what_they_have_shown(console, cluster, api, client, 
     console.drop(tree(tmp_path / "www", {"index.html": b"mine"}))
     confirm_after(lambda: deploy(site, b"two"), "Deploy")
     console.click(f"Remove {host}")
-    confirm_after(lambda: client.add_proxy(f"{host}/api", [upstream]), "Remove")
+    hosts = api.ok("GET", "proxies")["hosts"]
+    confirm_after(lambda: client.add_proxy(f"{host}/api", [upstream], on=hosts), "Remove")
     console.click("Add domain")
     console.type("host", host)
     console.sees(f"This domain now leads to {site.bucket}")
