@@ -15,7 +15,7 @@ from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
 from dws.sdk.inputs.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, image_type, is_text
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
-from dws.sdk.transport.page_fetcher import PageFetcher
+from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
 from dws.tenancy.history import folder_of
 from dws.web.base.content.conditional import is_utf8, with_charset
 from dws.web.base.content.encodings import DecodedHash, compress
@@ -131,7 +131,12 @@ class Bodies:
             if own := self.local.copy_of(page.record):
                 return self.download(page, start, end, own)
         page.check_available()
-        return self.download(await self._lookups.replicas(page), start, end)
+
+        async def locate() -> RangeReader:
+            return self._fetcher.open(await self._lookups.replicas(page), start, end)
+
+        unlocated = RangeReader(self._fetcher, page, start, end)
+        return Download(unlocated, self._files, self._chunks, start, end, locate=locate)
 
     def download(self, page: Page, start: int, end: int, own: LocalCopy | None = None) -> Download:
         """Return a download of a byte range of a page whose replicas were just looked up."""

@@ -1,9 +1,10 @@
 """Sends a byte range of a page at its client's pace, from the host's own files or from a web server."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from time import monotonic
 from typing import Final, Self
 
+from dws.client.download import Replaced
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.sdk.transport.page_fetcher import RangeReader
 from dws.web.base.transfers.held_chunks import HeldChunk, HeldChunks
@@ -22,16 +23,19 @@ _STEP_GROWTH_MAX: Final = 4
 class Download:
     """One read of the bytes from `start` to `end`, as a context manager. Its methods raise DwsError.
 
+    With `locate`, the replicas of the reader's page are a guess. `locate` is called before the first fetch,
+    and returns a reader with confirmed replicas. So a page from this host's files needs no lookup.
+
     Attributes:
         is_fetched: True once a chunk has come from a web server, which counts the visit itself.
     """
 
     def __init__(
         self, reader: RangeReader, files: LocalFiles, chunks: HeldChunks, start: int, end: int,
-        copy: LocalCopy | None = None,
+        copy: LocalCopy | None = None, locate: Callable[[], Awaitable[RangeReader]] | None = None,
     ) -> None:  # fmt: skip
         self.is_fetched = False
-        self._reader = reader
+        self._reader, self._locate = reader, locate
         self._local = LocalPage(files, copy)
         self._chunks = chunks
         self._position, self._end = start, end
@@ -58,6 +62,15 @@ class Download:
         rate_bytes_s = int(self._step_bytes / max(monotonic() - self._step_at, 1 / _STEP_GROWTH_MAX))
         step_bytes = max(_STEP_MIN_BYTES, min(rate_bytes_s, _STEP_MAX_BYTES))
         unsent = await self._local.next(reader.page, reader.digests, start, self._end, step_bytes)
+        if unsent is None and (locate := self._locate) is not None:
+            self._locate = None
+            try:
+                self._reader = await locate()
+            except Replaced:
+                # A response that has begun cannot start again, and a server may still have its version.
+                if not self._step_bytes:
+                    raise
+            return await self.prepare()
         if unsent is None:
             offset = start - start % CHUNK_BYTES
             self._held = await self._chunks.hold(reader, offset, reads_ahead=step_bytes >= CHUNK_BYTES)

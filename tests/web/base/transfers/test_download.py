@@ -11,6 +11,7 @@ from functools import partial
 import psutil
 import pytest
 
+from dws.client.download import Replaced, replaced
 from dws.errors import DwsError
 from dws.protocol.limits import MIB
 from dws.stores.disk import page_cache
@@ -38,10 +39,10 @@ class Gateway:
         self.files, self.transfers = files, transfers
         self.chunks = held_chunks.HeldChunks(transfers, self.fetcher)
 
-    def open(self, start=0, end=None):
+    def open(self, start=0, end=None, locate=None):
         end = self.page.size if end is None else end
         reader = self.fetcher.open(self.page, start, end)
-        return download.Download(reader, self.files, self.chunks, start, end)
+        return download.Download(reader, self.files, self.chunks, start, end, locate=locate)
 
     async def read(self, *span):
         with self.open(*span) as opened:
@@ -198,6 +199,39 @@ def test_page_is_sent_from_its_file_if_its_checksums_cannot_be_saved(serving, tm
         monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     else:
         (tmp_path / "checksums").mkdir()
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_replicas_are_looked_up_only_for_a_fetch_and_only_once(serving, is_local):
+    async def check():
+        async def locate():
+            lookups.append(gateway.fetched_chunks())
+            return gateway.fetcher.open(gateway.page, 0, len(PHOTO))
+
+        with serving(PHOTO) as gateway, gateway.open(locate=locate) as opened:
+            if is_local:
+                gateway.store(PHOTO)
+            assert await rest_of(opened) == PHOTO
+
+    lookups = []
+    asyncio.run(check())
+    assert lookups == ([] if is_local else [[]])
+
+
+def test_lookup_of_a_replaced_page_fails_a_download_only_before_its_first_byte(serving):
+    async def locate():
+        raise replaced("a")
+
+    async def check():
+        with serving(LARGE) as gateway:
+            with gateway.open(locate=locate) as opened, pytest.raises(Replaced):
+                await opened.prepare()
+            gateway.store(LARGE)
+            gateway.path.write_bytes(LARGE[: 2 * MIB])
+            with gateway.open(locate=locate) as opened:
+                assert await rest_of(opened) == LARGE
+
     asyncio.run(check())
 
 
