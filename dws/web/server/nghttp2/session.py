@@ -5,7 +5,7 @@ exception cannot pass through C, so the callbacks only record what happened, and
 """
 
 from collections.abc import Sequence
-from ctypes import addressof, byref, c_uint32, c_void_p, create_string_buffer, string_at
+from ctypes import addressof, byref, c_char, c_uint32, c_void_p, create_string_buffer, string_at
 from enum import IntEnum
 from functools import cache
 from typing import Final
@@ -33,6 +33,7 @@ _RESPONSE_HEAD_MAX_BYTES: Final = 256 * MIB
 _SETTING_BYTES: Final = 4
 
 _frame_at: Final = api.FrameHeader.from_address
+_serialized_header_at: Final = (c_char * api.FRAME_HEADER_BYTES).from_address
 
 
 class ErrorCode(IntEnum):
@@ -288,7 +289,7 @@ def _size_of_data_frame(
 def _send_data(_handle: int, frame: int, header: int, size_bytes: int, _source: int, session: Session) -> int:
     stream_id = _frame_at(frame).stream_id
     data = session._unsent.pop(stream_id)
-    session.output += string_at(header, api.FRAME_HEADER_BYTES), data[:size_bytes]
+    session.output += _serialized_header_at(header).raw, data[:size_bytes]
     if len(data) > size_bytes:
         session._unsent[stream_id] = data[size_bytes:]
     return 0
