@@ -86,11 +86,7 @@ class Bodies:
             if (body := await local.body(page.record)) is not None:
                 return body, False
             local = None
-        if not (compression or key in self._bodies) and (body := self._segments.read(page)) is not None:
-            # A copy outlasts a restart of the web server. Another copy of a rare page only evicts others.
-            if (now := monotonic()) < page.read_at + _POPULAR_S or not page.read_at:
-                self._bodies.put(key, body, len(body))
-            page.read_at = now
+        if not (compression or key in self._bodies) and (body := self.from_host(page)) is not None:
             return body, False
 
         async def produce() -> tuple[bytes, int]:
@@ -106,6 +102,17 @@ class Bodies:
             return stored, len(stored)
 
         return await self._bodies.load(key, produce), is_fetched
+
+    def from_host(self, page: LocatedPage) -> bytes | None:
+        """Return a small page from the files of this host's web servers, or None if one must be asked."""
+        if (body := self._segments.read(page)) is None:
+            return None
+        # A copy outlasts a restart of the web server. Another copy of a rare page only evicts others.
+        is_kept = (now := monotonic()) < page.read_at + _POPULAR_S or not page.read_at
+        if is_kept and (key := (page.digest, "")) not in self._bodies:
+            self._bodies.put(key, body, len(body))
+        page.read_at = now
+        return body
 
     async def uncached(self, page: LocatedPage) -> bytes:
         """Return a whole page, for a caller that caches what it makes of it."""

@@ -115,41 +115,41 @@ class ObjectReader:
             request.respond(result.status, headers)
         elif page is not None:
             await self._send(request, page, result, headers)
-        elif self._bodies.is_cheap(own := unlocated(record, [*link.calls.directory.servers]), "") and (
-            body := link.segments.read(own)
+        elif self._fits_memory(own := unlocated(record, [*link.calls.directory.servers])) and (
+            body := self._bodies.from_host(own)
         ):
-            self._send_body(request, own, result, headers, body, is_fetched=False)
+            await self._send(request, own, result, headers, body)
         else:
             span = Span(record.name, record.version, result.start, result.end)
             async with open_span(link, span) as download:
                 await download.send(request.exchange, result.status, headers)
 
+    def _fits_memory(self, page: LocatedPage) -> bool:
+        return self._bodies.is_cheap(page, "") or (page.size <= PAGE_MAX and self._bodies.can_pin(page, ""))
+
     async def _send(
-        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers
-    ) -> None:
+        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers,
+        body: bytes | None = None,
+    ) -> None:  # fmt: skip
+        """Send a page. `body` is its content, if the caller has read it."""
         bodies, connection = self._bodies, request.exchange.connection
         if bodies.is_cheap(page, ""):
-            await self._send_from_memory(request, page, result, headers)
-        elif page.size <= PAGE_MAX and bodies.can_pin(page, ""):
+            await self._send_from_memory(request, page, result, headers, body)
+        elif self._fits_memory(page):
             with bodies.pinned(page, ""):
-                await self._send_from_memory(request, page, result, headers)
+                await self._send_from_memory(request, page, result, headers, body)
                 await connection.writer.drained()
         else:
             with await bodies.open(page, result.start, result.end) as download:
                 await download.send(request.exchange, result.status, headers)
 
     async def _send_from_memory(
-        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers
-    ) -> None:
-        body, is_fetched = self._bodies.cached(page, ""), False
+        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers,
+        body: bytes | None,
+    ) -> None:  # fmt: skip
+        body, is_fetched = self._bodies.cached(page, "") or body, False
         if body is None:
             body, is_fetched = await self._bodies.load(page, "")
-        self._send_body(request, page, result, headers, body, is_fetched=is_fetched)
-
-    def _send_body(
-        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers, body: bytes,
-        *, is_fetched: bool,
-    ) -> None:  # fmt: skip
         if not is_fetched and page.holders and (tally := self._reporters.tally_for(page.holders[0])):
             tally.visit(page.name, 1, result.end - result.start)
         request.exchange.response_bytes(result.status, headers, memoryview(body)[result.start : result.end])
