@@ -26,10 +26,8 @@ _LARGE_PIECE_BYTES: Final = 256 * KIB
 #: The unsent bytes that the kernel may hold for a client. By default it takes megabytes, which count towards
 #: a container's memory, and behind which the other responses of an HTTP/2 connection would wait.
 UNSENT_MAX_BYTES: Final = 64 * KIB
-#: The limit for a fast client that has a spare buffer. The process then wakes up less often.
+#: The limit for sendfile to a fast client, which copies nothing. The process then wakes up less often.
 _FAST_UNSENT_MAX_BYTES: Final = MIB
-#: With TLS, the kernel holds a copy, so the limit only lets a large piece leave in one write.
-_FAST_TLS_UNSENT_MAX_BYTES: Final = 2 * _LARGE_PIECE_BYTES
 #: From linux/tcp.h. Pythons that were built for an old C library, such as conda-forge's, lack this name.
 TCP_NOTSENT_LOWAT: Final = 25
 #: The bytes sent to one client before yielding to other connections.
@@ -112,9 +110,9 @@ class ResponseWriter:
         self.waiting_bytes += len(part)
 
     def piece_bytes(self) -> int:
-        """Return how much to write at once, and let the kernel accept that much."""
-        if self._is_fast() and (self._spare_buffer.amount or self._spare_buffer.try_add(1)):
-            self._limit_unsent(_FAST_UNSENT_MAX_BYTES if self.tls is None else _FAST_TLS_UNSENT_MAX_BYTES)
+        """Return how much to write at once."""
+        if not self._spare_buffer.amount and self._is_fast():
+            self._spare_buffer.try_add(1)
         return _LARGE_PIECE_BYTES if self._spare_buffer.amount else PIECE_BYTES
 
     def _is_fast(self) -> bool:
@@ -122,10 +120,9 @@ class ResponseWriter:
 
     def tick(self) -> None:
         """Give up the spare buffer if the client has slowed down. Call this once a second."""
-        if not self._is_fast():
+        if not (self.is_blocked or self._is_fast()):
+            self._spare_buffer.release()
             self._limit_unsent(UNSENT_MAX_BYTES)
-            if not self.is_blocked:
-                self._spare_buffer.release()
         self._bytes_at_tick = self._sent_bytes
 
     def _limit_unsent(self, max_bytes: int) -> None:
@@ -191,7 +188,8 @@ class ResponseWriter:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _send_file(self, file: ContentRange) -> int:
-        piece_bytes = self.piece_bytes()
+        if (piece_bytes := self.piece_bytes()) > PIECE_BYTES and self.tls is None:
+            self._limit_unsent(_FAST_UNSENT_MAX_BYTES)
         sent = file.send(self._socket) if self.tls is None else 0
         if not sent:
             sent = self._write(file.read(_PROBE_BYTES if self.tls is None else piece_bytes))

@@ -177,12 +177,11 @@ def test_only_a_fast_client_holds_a_spare_buffer(files: Path, then: str) -> None
     uvloop.run(play())
 
 
-@pytest.mark.parametrize(("scheme", "fast_bytes"), [("http", MIB), ("https", MIB // 2)])
-def test_kernel_queues_more_of_a_file_only_while_its_client_is_fast(files, scheme, fast_bytes) -> None:
+def test_kernel_queues_more_of_a_file_only_while_its_client_is_fast(files: Path) -> None:
     async def play() -> None:
-        async with asked(files, scheme, "/file", sockets=lambda: pair) as (_, connection, reader, _):
+        async with asked(files, "http", "/file", sockets=lambda: pair) as (_, connection, reader, _):
             assert await reader.readexactly(len(PAGE)) == PAGE
-            for expected_bytes in fast_bytes, UNSENT_MAX_BYTES:
+            for expected_bytes in MIB, UNSENT_MAX_BYTES:
                 connection.service.tick(connection.service.now + 1)
                 assert ours.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT) == expected_bytes
 

@@ -71,7 +71,6 @@ class Peer(asyncio.Transport):
     """The transport of a connection whose TLS handshake has chosen HTTP/2. It does not encrypt."""
 
     def __init__(self, loop, window_bytes=2**30, *, other=None):
-        super().__init__({"socket": SimpleNamespace(setsockopt=lambda *option: None)})
         self.loop = loop
         self.app = other.app if other else VideoApp()
         self.service = other.service if other else HttpService(self.app, loop)
