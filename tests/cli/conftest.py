@@ -29,6 +29,8 @@ def run(client: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("dws.settings.resolution.SYSTEM_FILE", tmp_path / "none.toml")
     # The records and the pipelining of bulk changes need a real client; see tests/bulk.
     monkeypatch.setattr("dws.bulk.executor.Claim", lambda *_: Mock(held=lambda **_: nullcontext()))
+    monkeypatch.setattr("dws.bulk.executor.balancer_time", AsyncMock(return_value=0.0))
+    monkeypatch.setattr("dws.bulk.executor.log_period", AsyncMock())
     monkeypatch.setattr("dws.bulk.executor.log_if_possible", AsyncMock())
     monkeypatch.setattr("dws.bulk.plan.Plan.window", 1)
     work = tmp_path / "work"
