@@ -512,15 +512,24 @@ def test_the_cluster_page_lists_urls_and_folds_the_routing(console, cluster, cli
     console.photograph("cluster-unfolded")
 
 
-def test_a_list_shows_that_it_is_loading_and_that_it_failed(console, customer):
+def test_a_list_shows_that_it_is_loading_and_that_it_failed(console, customer, bucket):
+    def fail_to_open(page):
+        console.script("""
+            const real = fetch, rejects = [];
+            fetch = () => new Promise((_, reject) => rejects.push(reject));
+            window.fail = () => { fetch = real; rejects.forEach(reject => reject(new TypeError())); };
+        """)
+        console.click(page)
+        console.sees("Loading…")
+        console.script("fail()")
+        console.sees("The console did not respond")
+
     console.sign_in(customer)
-    console.script("window.realFetch = fetch; fetch = () => new Promise((_, reject) => window.fail = reject)")
-    console.click("Sites")
-    console.sees("Loading…")
-    console.script("fail(new TypeError()); fetch = realFetch")
-    console.sees("The console did not respond")
+    fail_to_open("Sites")
+    console.sees("There are no sites yet")  # This list retries by itself.
+    fail_to_open("Files")
     console.click("Try again")
-    console.sees("There are no sites yet")
+    console.sees(bucket.strip("/"))
 
 
 def test_a_file_can_be_found_and_deleted_by_keyboard_alone(console, client, customer, bucket):
