@@ -8,6 +8,7 @@ from itertools import count
 import psutil
 import pytest
 
+from dws.runtime.local_socket import remove_sockets
 from dws.web.base.content.bodies import PAGE_MAX
 from loadgen.http_connections import Links
 from loadgen.slowdown import slowed_down
@@ -73,6 +74,9 @@ def test_redirects_for_a_large_page_reuse_lookups(cluster):
 
 def test_proxy_gateway_fetches_from_the_server_that_is_not_slow(cluster):
     numbers = count()
+    # Without their Unix sockets, the servers count as remote, so the gateway cannot read their files itself.
+    for server in ("web-1", "web-2"):
+        remove_sockets(cluster.data(server))
     with proxy_gateway(cluster) as gateway, cluster.client() as client:
 
         def sent_bytes():
