@@ -37,10 +37,10 @@ def test_gateway_reads_evicted_small_pages_without_its_web_server(tmp_path):
     with launch(tmp_path, "--cache-size", CACHE_MIN_BYTES, scrub_bytes_s=0) as cluster:
         for name, body in pages.items():
             cluster.admin.put({name: body})
-        server, read_bytes = cluster.hosts[0].nodes()["webserver"], []
+        nodes = [cluster.hosts[0].nodes()[it] for it in ("gateway", "webserver")]
         for _ in range(2):
-            before = server.io_counters().read_chars
+            before = [it.io_counters().read_chars for it in nodes]
             assert all(ask(cluster.gateway + name)[2] == body for name, body in pages.items())
-            read_bytes.append(server.io_counters().read_chars - before)
-    assert read_bytes[0] >= 2 * CACHE_MIN_BYTES
-    assert read_bytes[1] < CACHE_MIN_BYTES / 2
+        by_gateway, by_server = (it.io_counters().read_chars - n for it, n in zip(nodes, before, strict=True))
+    assert by_gateway >= CACHE_MIN_BYTES
+    assert by_server < CACHE_MIN_BYTES / 2
