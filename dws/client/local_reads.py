@@ -28,7 +28,7 @@ def unlocated(record: Record, holders: list[int], restored_at: float = 0.0) -> L
 
 
 class LocalCatalog:
-    """One state of a host's catalog. `start` identifies the balancer whose changes it had last received.
+    """A snapshot of a host's catalog. `start` identifies the run of the balancer that last wrote to it.
 
     The rows must have exactly the changes up to `decision`, and must not change.
     """

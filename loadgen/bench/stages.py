@@ -31,5 +31,5 @@ def measure_round(run: Run, stages: Stages) -> None:
             run.lacks(wanted, str(error))
         finally:
             shutil.rmtree(place, ignore_errors=True)
-            # What this stage wrote is not to be written while the next one is measured.
+            # Flush this stage's writes, so that they do not slow down the next stage.
             os.sync()

@@ -624,7 +624,7 @@ def _apps(seen: Observations) -> Iterator[Finding]:
         elif app.draining:
             yield _drained_app(app)
         if app.failed >= _FAILED_MIN and app.failed > FAILED_SHARE * app.served:
-            # This is no problem, because anyone can repeat a request that fails.
+            # This is only a notice, because a stranger could cause it by repeating a request that fails.
             text = f"{app.failed:,} of its {app.served:,} responses were server errors (5xx)"
             yield notice("app-failed", name, text, "check the app's log")
     for prefix, page in sorted(seen.hidden.items()):

@@ -136,7 +136,7 @@ class Results:
         if subject not in self.streaks and len(self.streaks) >= FAILURES_MAX:
             return
         streak = self.streaks.setdefault(subject, Streak())
-        # The reason could name a private file, and a status is not private.
+        # Report only the method and the status, because the error's text could name a private file.
         streak.fail(
             request.method, request.path, f"the latest was {request.method[:20]}, with status {status}", now
         )

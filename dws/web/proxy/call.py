@@ -23,7 +23,7 @@ class Visitor(Protocol):
 
     @property
     def pass_on(self) -> PassOn | None:
-        """Takes the parts of a stream as they arrive, in place of `write`, while the client keeps up."""
+        """A callback that sends streamed bytes at once. `write` is used instead while the client is slow."""
 
     def is_gone(self) -> bool:
         """Return True if the client no longer waits for the response."""

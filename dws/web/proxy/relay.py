@@ -45,7 +45,7 @@ REUSE_S: Final = 1.0
 CHECK_EVERY_S: Final = 0.5
 #: A request has failed if its visitor leaves after waiting this long. Few wait for the proxy's timeout.
 ABANDONED_AFTER_S: Final = 2.0
-#: Without a health path, only the first probe sends a request, and its result soon says nothing.
+#: How long a probe's response is shown. Without a health path, no later probe would replace it.
 ANSWER_SHOWN_S: Final = 60.0
 
 _T = TypeVar("_T")

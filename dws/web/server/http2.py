@@ -41,7 +41,7 @@ DISCARD_S: Final = 5.0
 _DISCARD_WINDOW_BYTES: Final = 1024 * MIB
 #: The shortest turn of a response, which is one frame of the default size.
 _TURN_MIN_BYTES: Final = 16 * KIB
-#: The most bytes for one client, and the turns in one write, before the connection yields to others.
+#: A connection yields to the others after this many bytes. One write has at most this many turns of streams.
 _BYTES_AT_ONCE: Final = 512 * KIB
 _TURNS_PER_WRITE: Final = 128
 #: The events of one client that are handled before the connection yields to the others.

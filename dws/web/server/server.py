@@ -134,7 +134,7 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
-        # Accepting a connection together with its first bytes saves a wait for them.
+        # Report a connection only once it has data, which saves one wake-up of the event loop.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
         keep_alive(listener)
         listener.bind((address, port))

@@ -30,7 +30,7 @@ from dws.web.server.writer import ClientGone
 
 _log = logging.getLogger("dws.http.service")
 
-#: The connections that may write large pieces at the same time.
+#: How many connections may hold a large write buffer at the same time.
 SPARE_BUFFERS: Final = 32
 #: With more connections than this, idle ones are closed sooner. Each takes a file and up to about 100 KiB.
 CROWDED_CONNECTIONS: Final = 1000

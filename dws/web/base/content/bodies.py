@@ -107,7 +107,8 @@ class Bodies:
         """Return a small page from the files of this host's web servers, or None if one must be asked."""
         if (body := self._segments.read(page)) is None:
             return None
-        # A copy outlasts a restart of the web server. Another copy of a rare page only evicts others.
+        # Cache a page on its first read, so that it is served while the web server restarts. Once it has
+        # been evicted, cache it again only if it is popular.
         is_kept = (now := monotonic()) < page.read_at + _POPULAR_S or not page.read_at
         if is_kept and (key := (page.digest, "")) not in self._bodies:
             self._bodies.put(key, body, len(body))

@@ -50,7 +50,8 @@ async def create_link(call: Call) -> Document:
         raise BadRequest("`version` applies only to a stored file, not to a folder or a release")
     if new.inline if is_folder else new.only:
         raise BadRequest("`inline` applies only to a file, and `only` to a folder")
-    # Users must be able to download a folder that keeps changing. Such a link is not pinned, but brief.
+    # A user's own download of a folder must work while its files change. That link therefore gives the
+    # current files, and expires quickly.
     is_brief = is_folder and not (new.listed or new.release)
     max_s = _SHARED_MAX_S if new.listed else _UNLISTED_FOLDER_MAX_S if is_brief else _UNLISTED_MAX_S
     link = Link(

@@ -168,7 +168,7 @@ class GuardedClient(AsyncClient):
             names = [it.name for it in records]
             self._versions |= {it.name: it.version for it in records}
         if (checks := self._setting_checks()) and all(map(self._versions.get, names)):
-            # Only a revision can depend on pages that it does not change.
+            # Unlike `remove`, `revise` accepts conditions on pages that it does not change.
             for some in grouped(names, BATCH_MAX_PAGES - len(checks)):
                 await self.revise(
                     [Step(Action.REMOVE, it) for it in some], is_wanted=options.get("is_wanted")
