@@ -10,6 +10,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing
 from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -32,6 +33,8 @@ OFFER_TIMEOUT_S: Final = 2.0
 PAGE_REQUESTS: Final = frozenset({Fetch, Read, Digests, Stage, Assemble, Commit, Unstage})
 #: How long TCP is used after a server offered no usable socket. It may be upgraded or moved in that time.
 _RETRY_S: Final = 60.0
+#: Connecting to a Unix socket does not wait for the server, only for ZeroMQ's I/O thread.
+_CONNECT_MS: Final = 1000
 _SERVERS_MAX: Final = 1024
 _UPLOADS_MAX: Final = 256
 
@@ -63,14 +66,14 @@ class LocalLink(NamedTuple):
     server: _Server
     endpoint: str
     monitor: Monitor
-    directory: PrivateDirectory
 
     def has_ended(self) -> bool:
         """Process the connection's events. If this returns True, drop the connection to `endpoint`."""
-        for is_connected in self.monitor.drain():
-            if not is_connected:
+        for event in self.monitor.events():
+            if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                self.server.local_endpoint = self.endpoint
+            elif event != zmq.EVENT_CONNECTED:
                 return True
-            self.server.local_endpoint = self.endpoint
         return False
 
 
@@ -120,7 +123,6 @@ class LocalRoutes:
             link.server.ask_at = 0.0 if link.server.local_endpoint else time.monotonic() + _RETRY_S
             link.server.local_endpoint = ""
             link.monitor.close()
-            link.directory.close()
 
     def _server(self, endpoint: str) -> _Server:
         if (server := self._servers.get(endpoint)) is None:
@@ -129,22 +131,22 @@ class LocalRoutes:
             server = self._servers[endpoint] = _Server()
         return server
 
-    def _connect(self, calls: Calls[Any], server: _Server, path: Path) -> "zmq.Socket[bytes]":
-        directory = PrivateDirectory(path.parent)
-        endpoint = directory.endpoint(path.name)
-
+    def _connect(self, calls: Calls[Any], server: _Server, path: Path) -> "zmq.Socket[bytes] | None":
         def prepare(socket: "zmq.Socket[bytes]") -> None:
             socket.setsockopt(zmq.RECONNECT_IVL, -1)  # a restarted server has another socket
             # With the default size, both sides would be woken several times for each chunk.
             socket.setsockopt(zmq.SNDBUF, CHUNK_BYTES)
             if self._key is not None:
                 dial_unencrypted(socket, self._key().pair)
-            self.links[socket] = LocalLink(server, endpoint, Monitor(socket, zmq.EVENT_CLOSED), directory)
+            monitor = Monitor(socket, zmq.EVENT_CONNECTED | zmq.EVENT_CLOSED)
+            self.links[socket] = LocalLink(server, endpoint, monitor)
 
-        try:
+        # The directory is open only while connecting, or an idle client would keep the server's disk busy.
+        with closing(PrivateDirectory(path.parent)) as directory:
+            endpoint = directory.endpoint(path.name)
             socket = calls.link(endpoint, prepare)
-        except zmq.ZMQError:
-            directory.close()
-            raise
+            if not self.links[socket].monitor.socket.poll(_CONNECT_MS):
+                calls.drop(endpoint)
+                return None
         server.ask_at, server.data = inf, path.parent.parent
         return socket

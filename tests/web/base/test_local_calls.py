@@ -164,6 +164,9 @@ def test_client_uses_the_unix_socket_for_bulk_data_and_follows_a_restarted_serve
                 assert runner.run(OneRequest(runner, FETCH)) == Fetched([NOT_HELD])
                 process.kill()
                 process.wait(TIMEOUT_S)
+                # An idle client does not notice the exit, and must not keep the disk from being unmounted.
+                opened = [it.resolve() for it in Path("/proc/self/fd").iterdir()]
+                assert not [it for it in opened if it.is_relative_to(tmp_path)]
 
 
 @pytest.mark.parametrize(
