@@ -45,6 +45,11 @@ class Subject(NamedTuple):
 _decode_row: Final = msgspec.msgpack.Decoder(list[tuple[Subject, Streak]]).decode
 
 
+def _is_for_home_page(request: Exchange) -> bool:
+    """Return True for a plain GET of an app's first page, at the gateway's address or on a domain."""
+    return request.method == "GET" and not request.query_string and request.app_prefix.endswith(request.path)
+
+
 class Results:
     """One worker's view of the results. Use it only on the event loop's thread.
 
@@ -140,7 +145,10 @@ class Results:
         streak.fail(
             request.method, request.path, f"the latest was {request.method[:20]}, with status {status}", now
         )
-        if request.app_prefix or status == 500:
+        if request.app_prefix:
+            if _is_for_home_page(request):
+                streak.confirm(now)
+        elif status == 500:
             streak.confirm_if_widespread()
         else:
             streak.confirm(now)  # no request can make the cluster unavailable

@@ -110,9 +110,7 @@ class UpstreamSet(Generic[Server]):
             return
         if not status or is_failure(status):
             self.streaks[server].confirm(now)
-        elif status >= 400:
-            self.streaks[server].confirm_if_widespread()  # many APIs have no home page
-        else:
+        elif status < 400:
             self.streaks[server].succeed(now)
             del self._trial_at[server]
 

@@ -17,6 +17,7 @@ CONFIG = SimpleNamespace(
     bucket=lambda name: SimpleNamespace(name=name) if name == "photos" else None,
 )
 OUTAGE, BUG = errors.Unavailable("no copy of /photos/secret is online"), KeyError()
+APP_HOME = {"app_prefix": "/app/", "path": "/"}
 QUOTA = errors.Full("over the quota", reason=errors.ErrorReason.QUOTA)
 
 
@@ -31,7 +32,7 @@ class Gateway:
             known = SimpleNamespace(host=host.encode()) if host else NO_FIELDS
             request = SimpleNamespace(
                 method="GET", path=f"/{path}", known=known, bucket="", app_prefix="", is_forwarded=False,
-                is_fault=False, is_received=True, is_awaited=lambda: False,
+                is_fault=False, is_received=True, is_awaited=lambda: False, query_string="",
             )  # fmt: skip
             vars(request).update(fields)
             if error is not None:
@@ -71,9 +72,13 @@ class Gateway:
         (500, BUG, {}, []),
         (500, BUG, {"paths": "abcde"}, [("reads", "/")]),
         (500, None, {"app_prefix": "/app/"}, []),
-        (500, None, {"app_prefix": "/app/", "paths": "abcde"}, [("app", "/app/")]),
-        (503, None, {"app_prefix": "/app/", "paths": "abcde"}, []),
-        (504, None, {"app_prefix": "/app/", "paths": "abcde", "is_received": False}, []),
+        (500, None, {"app_prefix": "/app/", "paths": "abcde"}, []),
+        (500, None, {"app_prefix": "/app/", "paths": [*"abcd", "app/"]}, [("app", "/app/")]),
+        (500, None, APP_HOME, [("app", "/app/")]),
+        (500, None, APP_HOME | {"method": "POST"}, []),
+        (500, None, APP_HOME | {"query_string": "id='"}, []),
+        (503, None, APP_HOME, []),
+        (504, None, APP_HOME | {"is_received": False}, []),
     ],
 )
 def test_only_failures_that_no_stranger_can_cause_give_a_verdict(status, error, request_, failing):
@@ -135,6 +140,6 @@ def test_upstream_that_fails_in_another_worker_is_reported_down_until_it_succeed
 def test_number_of_streaks_is_limited():
     gateway = Gateway()
     for number in range(2 * FAILURES_MAX):
-        gateway.respond(500, None, number % 2, app_prefix=f"/{number}/".ljust(1024, "x"), paths="abcde")
+        gateway.respond(500, None, number % 2, app_prefix=f"/{number}".ljust(1023, "x") + "/", path="/")
     assert len(gateway.failing_after()) == FAILURES_MAX
     assert max(len(it.streaks) for it in gateway.workers) == FAILURES_MAX

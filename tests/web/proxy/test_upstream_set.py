@@ -132,7 +132,7 @@ ONE_URL, MANY_PATHS = [f"/boom?{it}" for it in range(FAILURES_MIN)], [f"/{it}" f
         (ONE_URL, 200, "aabb"),
         (ONE_URL, 404, "aabb"),
         (MANY_PATHS, 302, "aabb"),
-        (MANY_PATHS, 404, "bbbb"),
+        (MANY_PATHS, 404, "aabb"),
         (MANY_PATHS[1:], 500, "aabb"),
     ],
 )
