@@ -333,18 +333,20 @@ def test_restore_does_not_revive_a_link_to_a_folder(api, client, bucket, only):
         delete_and_restore(later, client.put({later: b"later"}).version)
         if only:
             delete_and_restore(unselected, version)
-        assert fetch(url).status == 200
+        assert (fetch(url).status, listed_links(api, path=bucket)) == (200, [bucket])
         delete_and_restore(shared, version)
-        assert fetch(url).status == 404
+        assert (fetch(url).status, listed_links(api, path=bucket)) == (404, [])
 
 
 def test_link_to_a_release_does_not_open_a_later_site_of_that_name(api, bucket):
     site = f"{bucket}www/"
     api.ok("POST", "deploys", deploy_body({"/index.html": b"shared"}), site=site)
     urls = [link(api, it, site=site, release=1) for it in (site, f"{site}index.html")]
+    assert len(listed_links(api, path=bucket)) == 2
     api.ok("DELETE", "site", site=site, plan=api.ok("GET", "site-removal", site=site)["plan"])
+    assert listed_links(api, path=bucket) == []
     assert api.ok("POST", "deploys", deploy_body({"/index.html": b"later"}), site=site)["release"] == 1
-    assert [fetch(it).status for it in urls] == [404, 404]
+    assert ([fetch(it).status for it in urls], listed_links(api, path=bucket)) == ([404, 404], [])
 
 
 def test_link_is_withdrawn_by_its_maker_or_by_a_writer(cluster, api, client, bucket):

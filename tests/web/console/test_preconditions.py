@@ -4,6 +4,7 @@ import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from urllib.parse import urlencode
 
 import pytest
 
@@ -14,8 +15,15 @@ from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.hazards import Consent
 from dws.protocol.names import LOCKS
+from dws.protocol.releases import state_name
+from dws.sdk import password_calls
+from dws.tenancy.records import SitePassword, page_of
+from dws.web.console.api import removals
+from dws.web.console.api.call import Call
 from dws.web.console.api.routes import ROUTES
-from dws.web.console.requests.seen import GuardedClient, file_fact, history_fact, key_fact
+from dws.web.console.requests.authentication import KEYLESS
+from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.seen import Fact, GuardedClient, Seen, file_fact, history_fact, key_fact
 from dws.web.server.headers import HttpError
 from tests.doctor.alerts.receivers import Webhook
 from tests.doctor.bulk_records import leave_record
@@ -28,8 +36,7 @@ OTHERWISE_GUARDED = {
     "POST buckets": "the name is free", "POST keys": "the name is free", "POST proxies": "the name is free",
     "POST alerts": "replaces nothing", "POST upload-reviews": "changes nothing",
     "POST deletions": "only logs", "POST certificate-retries": "only ends a backoff",
-    "DELETE buckets": "`plan`", "POST undo": "`plan`",
-    "PUT site-file": "`based_on`", "POST site-edits": "`based_on`",
+    "POST undo": "`plan`",
     "DELETE links": "a random id", "DELETE alerts": "a random id", "POST alert-tests": "a random id",
 }  # fmt: skip
 #: Each case yields a function that reads the facts, a colleague's change, a request, and the refusal's words.
@@ -109,6 +116,41 @@ def restored_file(it, route):
     it.client.put({f"{it.bucket}newest": b""})
     read = seen_at(it, "folder-size", path=it.bucket)
     return read, lambda: it.client.restore_version(name, first), {"path": it.bucket}, "replaced"
+
+
+@case("POST moves")
+def file_added_to_a_moved_folder(it, route):
+    folder = f"{it.bucket}drafts/"
+    it.client.put({f"{folder}a": b"a"})
+    read, request = seen_at(it, "folder-size", path=folder), {"source": folder, "target": f"{it.bucket}new/"}
+    return read, lambda: it.client.put({f"{folder}b": b"theirs"}), request, "added"
+
+
+@case("DELETE buckets", "DELETE site")
+def file_added_since_the_preview(it, route):
+    preview, key = ("bucket-removal", "name") if route == "DELETE buckets" else ("site-removal", "site")
+    it.client.put({f"{it.bucket}a": b"a"})
+    request = {key: it.bucket, "plan": it.api.ok("GET", preview, **{key: it.bucket})["plan"]}
+    read = seen_at(it, preview, **{key: it.bucket})
+    return read, lambda: it.client.put({f"{it.bucket}b": b"theirs"}), request, "added"
+
+
+@case("PUT site-file", "POST site-edits")
+def edited_site_of_the_same_name(it, route):
+    def change():
+        it.api.ok(
+            "DELETE", "site", site=it.bucket, plan=it.api.ok("GET", "site-removal", site=it.bucket)["plan"]
+        )
+        deploy(it, b"theirs")
+
+    deploy(it, b"one")
+    request, source = {"site": it.bucket, "based_on": 1}, {"site": it.bucket, "release": 1}
+    if route == "PUT site-file":
+        request |= {"path": "/index.html", "content": b"mine"}
+        return seen_at(it, f"files{it.bucket}index.html", **source), change, request, "removed"
+    it.client.set_bucket(it.bucket, public=True, allow_public=True)
+    request["content"] = deploy_body({"/index.html": b"mine"})
+    return seen_at(it, "folder", path=it.bucket, **source), change, request, "removed"
 
 
 @case("PATCH buckets")
@@ -263,8 +305,7 @@ def test_change_that_follows_the_comparison_is_caught_at_the_commit(cluster, cli
             client.create_access_key(key, read=[bucket])
             old_file = GuardedClient(plain, [file_fact(name, second)])
             old_history = GuardedClient(plain, [file_fact(name, third), history_fact(config, name)])
-            old_folder = GuardedClient(plain, [])
-            old_folder.newest = second
+            old_folder = GuardedClient(plain, [Fact("contents", "", "", newest=second)])
             for change in (
                 lambda: old_file.put({name: b"mine"}),
                 lambda: old_file.remove([name]),
@@ -281,6 +322,82 @@ def test_change_that_follows_the_comparison_is_caught_at_the_commit(cluster, cli
     asyncio.run(attempt())
     assert stored(client, bucket) == {"a": b"theirs"}
     assert [it.is_valid for it in client.access_keys() if it.key.name == key] == [True]
+
+
+def run_handler(cluster, handler, parameters, seen):
+    """Run a handler of the API in this process, where a test can change things between its steps."""
+
+    async def attempt():
+        async with dws.connect_async(cluster.endpoint, key=cluster.key()) as plain:
+            caller = Caller(await plain.internal.config(), KEYLESS)
+            request = SimpleNamespace(
+                headers={"dws-seen": json.dumps(seen)}, query_string=urlencode(parameters)
+            )
+            await handler(Call(request, None, caller, SimpleNamespace(client=plain), Seen(request)))
+
+    asyncio.run(attempt())
+
+
+def precede(monkeypatch, module, name, change):
+    original = getattr(module, name)
+
+    async def after_change(*arguments, **options):
+        monkeypatch.undo()
+        await asyncio.to_thread(change)
+        return await original(*arguments, **options)
+
+    monkeypatch.setattr(module, name, after_change)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["carry_out", "removal of the release's files"])
+def test_deletion_of_a_site_spares_a_release_that_follows_the_comparison(
+    cluster, api, client, bucket, monkeypatch, tmp_path, step
+):
+    site, shared = dws.Site(client, bucket), {"a.css": b"shared"}
+    site.deploy(tree(tmp_path / "one", shared))
+    preview = api.ok("GET", "site-removal", site=bucket)
+
+    def change():
+        site.deploy(tree(tmp_path / "two", shared | {"index.html": b"theirs"}))
+
+    async def removing(self, names, remove=GuardedClient.remove, **options):
+        if not client.stat([state_name(bucket[:-1])])[0]:
+            await asyncio.to_thread(change)
+        return await remove(self, names, **options)
+
+    if step == "carry_out":
+        precede(monkeypatch, removals, step, change)
+    else:
+        monkeypatch.setattr(GuardedClient, "remove", removing)
+    with pytest.raises(HttpError, match=f"a release of {bucket} was stored in the meantime"):
+        run_handler(
+            cluster, ROUTES["/api/site"]["DELETE"], {"site": bucket, "plan": preview["plan"]},
+            preview.get("seen", {}),
+        )  # fmt: skip
+    for name, content in (("a.css", b"shared"), ("index.html", b"theirs")):
+        link = api.ok(
+            "POST", "links", name=bucket + name, site=bucket, release=site.state().shown, valid_s=60
+        )
+        assert fetch(api.url + link["url"]).body == content
+
+
+@pytest.mark.slow
+def test_two_removals_of_users_cannot_end_a_password_together(cluster, api, client, bucket, monkeypatch):
+    client.put({f"{bucket}a": b"a"})
+    for user in ("ann", "bob"):
+        client.set_password(bucket, user, "secret")
+    seen = api.ok("GET", "passwords", path=bucket)["seen"]
+    precede(monkeypatch, password_calls, "write_records", lambda: client.remove_password(bucket, "bob"))
+    with pytest.raises(HttpError, match="in the meantime"):
+        run_handler(cluster, ROUTES["/api/passwords"]["DELETE"], {"path": bucket, "user": "ann"}, seen)
+    assert [it.user for it in client.passwords() if it.prefix == bucket] == ["ann"]
+
+    client.set_password(bucket, "bob", "secret")
+    [before] = client.stat([page := page_of(SitePassword(bucket, "bob"))])
+    seen = api.ok("GET", "passwords", path=bucket)["seen"]
+    assert send(api, "DELETE passwords", seen, {"path": bucket, "user": "ann"}).status == 200
+    assert client.stat([page])[0].record == before.record
 
 
 @pytest.mark.slow

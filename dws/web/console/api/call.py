@@ -76,7 +76,7 @@ class Call(Struct, frozen=True):
     def guarding(self, *facts: Fact) -> GuardedClient:
         """Return the client for a change that relies on some facts. Raises HttpError if one has changed."""
         self.seen.check(*facts)
-        return GuardedClient(self.client, (it for it in facts if it.name in self.seen.values))
+        return GuardedClient(self.client, [it for it in facts if it.name in self.seen.values])
 
     async def guarding_file(self, name: str) -> GuardedClient:
         """Return the client for a change that relies on a file's version, and on its history setting."""

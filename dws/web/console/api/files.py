@@ -4,7 +4,6 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final
 
-from dws.access.exposure import can_protect
 from dws.access.principal import Action
 from dws.bulk.executor import committed_batches
 from dws.bulk.moves.rules import Move, NeedsOption, Option
@@ -27,13 +26,12 @@ from dws.web.console.api.deploys import spool
 from dws.web.console.api.serving import active_release, has_releases, is_deployed, public_url, why_unseen
 from dws.web.console.requests.parameters import Parameters
 from dws.web.console.requests.responses import send_json
-from dws.web.console.requests.seen import contents_fact, file_fact, fingerprint, history_fact, shown
-from dws.web.console.services.file_sources import Entry, ReleaseFiles
+from dws.web.console.requests.seen import file_fact, history_fact, read_contents, shown
+from dws.web.console.services.file_sources import Entry
 from dws.web.console.services.folder_pages import Order, Search, first_page, sorted_page
 from dws.web.console.services.spool import receive_files
 
 FILES: Final = "/api/files"
-_COUNTED_FILES_MAX: Final = 100_000
 _MOVED_FILES_MAX: Final = 100_000
 
 
@@ -92,13 +90,13 @@ async def list_folder(call: Call) -> Document:
         page = await first_page(entries, search)
     active = await active_release(call.client, path)
     live = active if active and is_deployed(call.caller.config, path, active) else None
-    listed = (source.site, query.release) if isinstance(source, ReleaseFiles) else live
-    folder = folder_document(call, path)
+    shows_live = live and (live.is_read_by(source) or not query.release)
+    folder = folder_document(call, path, *([live.fact] if live and shows_live else []))
     if query.release:
         folder |= {"may_write": False, "may_delete_files": False}
     return folder | {
         "is_deployed": live is not None,
-        "may_edit": live is not None and live == listed and call.caller.may(Action.DEPLOY, live.site),
+        "may_edit": bool(live and shows_live and call.caller.may(Action.DEPLOY, live.site)),
         "deployed_site": active and active.site,
         "deployed_release": active and active.number,
         "has_releases": await has_releases(call.client, path),
@@ -109,18 +107,12 @@ async def list_folder(call: Call) -> Document:
 
 
 async def folder_size(call: Call) -> Document:
-    """Count the files that `remove_folder` would remove, up to a limit."""
+    """Count the files that `remove_folder` would remove."""
     path = call.query(Folder).path
     call.caller.check_folder(path)
-    files, size_bytes, digest, has_more = 0, 0, "", False
-    async for record in call.client.list(path, kinds=OBJECTS):
-        if has_more := files == _COUNTED_FILES_MAX:
-            break
-        files, size_bytes = files + 1, size_bytes + record.size
-        digest = fingerprint(digest, record.name, record.version)
-    contents = [] if has_more else [contents_fact(path, digest)]
-    sizes = {"files": files, "size_bytes": size_bytes, "has_more": has_more}
-    return folder_document(call, path, *contents) | sizes
+    found = await read_contents(call.client, path)
+    sizes = {"files": found.files, "size_bytes": found.size_bytes, "has_more": False}
+    return folder_document(call, path, found.fact) | sizes
 
 
 async def remove_folder(call: Call) -> Document:
@@ -128,16 +120,11 @@ async def remove_folder(call: Call) -> Document:
     path = (query := call.query(FolderChange)).path
     call.caller.check_folder(path, Action.DELETE)
     call.caller.check(Action.LIST, path)
-    guards, digest, newest = list[str](), "", 0
-    async for record in call.client.list(path, kinds=OBJECTS):
-        digest, newest = fingerprint(digest, record.name, record.version), max(newest, record.version)
-        # The folder's passwords also apply to the releases of the sites within it.
-        if can_protect(record.name):
-            guards.append(record.name)
-    client = call.guarding(contents := contents_fact(path, digest), history_fact(call.caller.config, path))
-    client.newest = newest if contents.name in call.seen.values else None
-    first = await call.client.listing(path, kinds=OBJECTS)
-    removed, check = {*guards, *(it.name for it in first.records)}, partial(call.caller.check, Action.DELETE)
+    found = await read_contents(call.client, path)
+    client = call.guarding(found.fact, history_fact(call.caller.config, path))
+    first, check = await call.client.listing(path, kinds=OBJECTS), partial(call.caller.check, Action.DELETE)
+    # The folder's passwords also apply to the releases of the sites within it.
+    removed = {*found.guards, *(it.name for it in first.records)}
     change = FileChange(
         call.client, query.consent(path), {}, removed, is_leaving=lambda it: kind_of(it) in OBJECTS
     )
@@ -153,8 +140,8 @@ async def describe_file(call: Call) -> Document:
     query, name = call.query(Source), call.request.path.removeprefix(FILES)
     source = await call.services.sources.open(call.caller, name, query.site, query.release)
     [file] = await source.files([name])
-    release = (source.site, query.release) if isinstance(source, ReleaseFiles) else None
-    is_live = await active_release(call.client, name) == release
+    active = await active_release(call.client, name)
+    is_live = active.is_read_by(source) if active else not query.release
     metadata = dict(file.record.extra) if file.record else {}
     if not call.caller.has_right(Right.GET_TAGS, name):
         metadata.pop(TAGS, None)
@@ -163,6 +150,7 @@ async def describe_file(call: Call) -> Document:
         "is_live": is_live,
         "password_for": password_for(call, name),
         "public_url": await public_url(call, name) if is_live else None,
+        **(shown(active.fact) if active and is_live else {}),
     }
 
 
@@ -237,6 +225,9 @@ async def move(call: Call) -> Document | None:
     except NeedsOption as error:
         send_json(call.request, {"error": str(error), "option": error.option}, report_of(error).http_status)
         return None
+    if wanted.is_folder and call.seen.values:
+        # The plan's edits are conditional, so a comparison after the planning covers all that they move.
+        call.seen.check((await read_contents(call.client, body.source)).fact)
     # The move continues if the browser leaves, but not if the key is revoked.
     async with aclosing(committed_batches(client, plan)) as batches:
         async for _ in batches:

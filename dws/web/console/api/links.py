@@ -6,16 +6,17 @@ from math import ceil
 from typing import Annotated, Final
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from dws.access.principal import Action
 from dws.errors import BadRequest, NotFound, OverBound
-from dws.protocol.names import SHARE_LINKS
+from dws.protocol.messages import Record
 from dws.tenancy.records import ROOT
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Source
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import Parameters, version_in
-from dws.web.console.services.links import Download, Link, pack_selection
+from dws.web.console.services.links import Download, Link, maker_of, pack_selection
 
 BUCKET_LINKS_MAX: Final = 1000
 _SHARED_MAX_S: Final = 7 * 86_400
@@ -79,7 +80,9 @@ async def list_links(call: Call) -> Document:
     for prefix in [""] if ROOT in folders else sorted(set(map(links.id_prefix, folders))):
         async for name, link, record in links.stored(prefix, query.cursor):
             is_inside = name == query.path or (query.path.endswith("/") and name.startswith(query.path))
-            if not (is_inside and _may_withdraw(caller, name, link) and await _is_live(call, name, link)):
+            if not (
+                is_inside and _may_withdraw(caller, name, link) and await _is_live(call, name, link, record)
+            ):
                 continue
             if len(found) == _PAGE_ENTRIES:
                 return {"links": found, "cursor": found[-1]["id"]}
@@ -103,12 +106,17 @@ def _may_withdraw(caller: Caller, name: str, link: Link) -> bool:
     return bool(own and own.id == link.key) or all(caller.may(it, name) for it in (Action.WRITE, Action.LIST))
 
 
-async def _is_live(call: Call, name: str, link: Link) -> bool:
+async def _is_live(call: Call, name: str, link: Link, record: Record) -> bool:
     key, now = call.caller.config.keys.get(link.key), time.time()
     if link.expires <= now or (link.key and (key is None or key.why_invalid(now))):
         return False
-    is_in_bucket = link.id.startswith(call.services.links.id_prefix(name))
-    return is_in_bucket and not await call.services.downloads.has_ended(name, link)
+    if not link.id.startswith(call.services.links.id_prefix(name)):
+        return False
+    if record.size:
+        link = replace(link, only=(await call.client.get(record.name)).decode())
+    return not await call.services.downloads.has_ended(
+        Download(name, link, maker_of(link, call.caller.config))
+    )
 
 
 async def _make_room(call: Call, name: str) -> None:
@@ -117,7 +125,7 @@ async def _make_room(call: Call, name: str) -> None:
     stored = [it async for it in links.stored(links.id_prefix(name))]
     if len(stored) < BUCKET_LINKS_MAX:
         return
-    ended = [SHARE_LINKS + link.id for each, link, _ in stored if not await _is_live(call, each, link)]
+    ended = [it.name for each, link, it in stored if not await _is_live(call, each, link, it)]
     if not ended:
         raise OverBound(f"the bucket has too many share links (limit: {BUCKET_LINKS_MAX:,}); withdraw some")
     await call.client.remove(ended)

@@ -1,8 +1,17 @@
 """The API for the passwords that visitors need for a site, a folder or an address."""
 
+from msgspec.structs import replace
+
 from dws.access.principal import Action
 from dws.errors import BadName
-from dws.tenancy.passwords import PasswordInfo, checked_prefix, is_folder_prefix, password_infos, shown_prefix
+from dws.tenancy.passwords import (
+    PasswordInfo,
+    checked_prefix,
+    checked_user,
+    is_folder_prefix,
+    password_infos,
+    shown_prefix,
+)
 from dws.tenancy.proxy_domains import host_and_path, resolved_prefix
 from dws.tenancy.records import ROOT, SitePassword, page_of
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
@@ -73,7 +82,13 @@ async def set_password(call: Call) -> Document:
 async def remove_password(call: Call) -> Document:
     old, by = call.query(_Removal), call.caller.author
     _check_change(call.caller, old.path)
-    client = call.guarding(_fact(call.caller, resolved_prefix(call.caller.config, old.path, is_removal=True)))
+    prefix = resolved_prefix(call.caller.config, old.path, is_removal=True)
+    # Without a witness, two removals could each rely on the other's user, and end the protection together.
+    setting = call.caller.config.passwords.get((prefix, old.previews))
+    others = (
+        (page_of(it) for it in setting.users.values() if it.user != checked_user(old.user)) if setting else ()
+    )
+    client = call.guarding(replace(_fact(call.caller, prefix), witness=min(others, default="")))
     [info] = await client.remove_password(
         old.path, old.user, previews=old.previews, by=by, allow_public=old.allow_public,
         allow_secret=old.allow_secret, allow_losses=old.allow_losses,

@@ -5,10 +5,12 @@ from dws.access.principal import Action
 from dws.bulk.removal.plan import RemovalPlan, Target, basic_actions, hosts_in
 from dws.bulk.removal.stages import carry_out
 from dws.bulk.removal.survey import apps_in, may_have_sites, survey
+from dws.protocol.namespace import OBJECTS, Kind
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.validation import unicode_host
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.seen import Fact, read_contents, shown
 
 
 class _Bucket(Parameters):
@@ -28,7 +30,7 @@ class _ConfirmedSite(_Site):
 
 
 async def preview_bucket(call: Call) -> Document:
-    return _document(await _plan(call, _bucket_target(call, call.query(_Bucket).name)))
+    return await _preview(call, _bucket_target(call, call.query(_Bucket).name))
 
 
 async def remove_bucket(call: Call) -> Document:
@@ -37,7 +39,7 @@ async def remove_bucket(call: Call) -> Document:
 
 
 async def preview_site(call: Call) -> Document:
-    return _document(await _plan(call, Target.of_site(call.query(_Site).site)))
+    return await _preview(call, Target.of_site(call.query(_Site).site))
 
 
 async def remove_site(call: Call) -> Document:
@@ -63,23 +65,30 @@ def _bucket_target(call: Call, name: str) -> Target:
     return Target.of_bucket(name, revokes_keys=call.caller.may(Action.ADMINISTER))
 
 
-async def _plan(call: Call, target: Target) -> RemovalPlan:
+async def _plan(call: Call, target: Target) -> tuple[RemovalPlan, Fact]:
+    """Return the plan, and the fact of the files and releases, which the plan's fingerprint leaves out."""
     # These checks come first, because the errors of a survey reveal names.
     for action in basic_actions(target.is_bucket):
         call.caller.check(action, target.prefix)
+    contents = await read_contents(call.client, target.prefix, OBJECTS | {Kind.RELEASE})
     plan = await survey(call.client, target)
     for action in plan.actions:
         call.caller.check(action, target.prefix)
-    return plan
+    return plan, contents.fact
+
+
+async def _preview(call: Call, target: Target) -> Document:
+    plan, contents = await _plan(call, target)
+    return _document(plan) | shown(contents)
 
 
 async def _remove(call: Call, target: Target, confirmed: str) -> Document:
-    plan = await _plan(call, target)
-    if call.seen.values and not target.is_bucket:
-        await call.on_site(target.prefix, lambda site: None)  # The plan leaves out which release is live.
+    plan, contents = await _plan(call, target)
+    if "live" in call.seen.values:
+        await call.on_site(target.prefix, lambda site: None)  # The page may be older than the preview.
     by_owner = is_owner(call.caller.principal, plan.settings or Bucket(target.bucket))
     by_owner = by_owner and not target.revokes_keys
-    await carry_out(call.client, plan, confirmed, by=call.caller.author, by_owner=by_owner)
+    await carry_out(call.guarding(contents), plan, confirmed, by=call.caller.author, by_owner=by_owner)
     return _document(plan)
 
 

@@ -16,6 +16,8 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT
 from dws.web.console.api.call import Call
 from dws.web.console.api.sites import site_url
+from dws.web.console.requests.seen import Fact, release_fact
+from dws.web.console.services.file_sources import FileSource, ReleaseFiles
 
 _log = logging.getLogger("dws.console")
 
@@ -23,6 +25,10 @@ _log = logging.getLogger("dws.console")
 class ActiveRelease(NamedTuple):
     site: str
     number: int
+    fact: Fact
+
+    def is_read_by(self, source: FileSource) -> bool:
+        return isinstance(source, ReleaseFiles) and (source.site, source.release.number) == self[:2]
 
 
 async def active_release(client: AsyncClient, name: str) -> ActiveRelease | None:
@@ -30,8 +36,9 @@ async def active_release(client: AsyncClient, name: str) -> ActiveRelease | None
     states = [it.record.name for it in await client.stat(states_above(name)) if it and it.live_copies]
     for page in sorted(states, key=len, reverse=True):
         try:
-            if (state := read_state(await client.get(page))).hides_pages:
-                return ActiveRelease(f"{site_of(page)}/", state.shown)
+            if (state := read_state(await client.get(page))).hides_pages and (live := state.current):
+                fact = release_fact(live.number, live.made_at, is_preview=False)
+                return ActiveRelease(f"{site_of(page)}/", live.number, fact)
         except (IntegrityError, NotFound, Refused) as error:
             # A damaged site must not keep anyone from their files.
             _log.warning("cannot read %a: %s", page, error)

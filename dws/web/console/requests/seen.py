@@ -7,20 +7,21 @@ a `GuardedClient`, whose writes commit only while the pages behind these facts a
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.access.exposure import can_protect
 from dws.client.results import PutResult, RemoveResult
 from dws.errors import BadRequest, Conflict
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ABSENT, Action, PageStat, Step
-from dws.protocol.names import CONFIG_PREFIX, format_version
-from dws.protocol.namespace import Kind, kind_of
-from dws.protocol.releases import SiteState
+from dws.protocol.names import CONFIG_PREFIX, format_version, site_of
+from dws.protocol.namespace import OBJECTS, Kind, Kinds, kind_of
+from dws.protocol.releases import SiteState, state_name
 from dws.sdk.async_client import AsyncClient
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of, history_of
@@ -38,12 +39,25 @@ class Fact(Struct, frozen=True):
     Attributes:
         change: The message for a user who has seen another value.
         pages: The versions of the pages that the value was read from.
+        newest: If this is set, the change removes no file or release with a later version.
+        witness: A configuration record that the change leaves alone, but that its commit must find unchanged.
     """
 
     name: str
     value: str
     change: str
     pages: Mapping[str, int] = {}
+    newest: int | None = None
+    witness: str = ""
+
+
+class Contents(NamedTuple):
+    """The totals of a folder's pages, the names of those that protect others, and the fact of all of them."""
+
+    files: int
+    size_bytes: int
+    guards: list[str]
+    fact: Fact
 
 
 def changed(change: str) -> HttpError:
@@ -66,9 +80,16 @@ def file_fact(name: str, version: int) -> Fact:
     return Fact("file", format_version(version), f"another version of {name} was stored", {name: version})
 
 
-def contents_fact(folder: str, digest: str) -> Fact:
-    """`digest` covers each file's name and version, because a restored file has an old version."""
-    return Fact("contents", digest, f"files in {folder} were added, replaced or deleted")
+async def read_contents(client: AsyncClient, folder: str, kinds: Kinds = OBJECTS) -> Contents:
+    files, size_bytes, guards, digest, newest = 0, 0, [], "", 0
+    async for record in client.list(folder, kinds=kinds):
+        files, size_bytes = files + 1, size_bytes + record.size
+        # The newest version would not be enough, because a restored file has an old one.
+        digest, newest = fingerprint(digest, record.name, record.version), max(newest, record.version)
+        if can_protect(record.name):
+            guards.append(record.name)
+    change = f"files in {folder} were added, replaced or deleted"
+    return Contents(files, size_bytes, guards, Fact("contents", digest, change, newest=newest))
 
 
 def history_fact(config: ClusterConfig, name: str) -> Fact:
@@ -131,15 +152,13 @@ class GuardedClient(AsyncClient):
     """A client for one change, which raises HttpError if a page behind the change's facts has changed.
 
     A page is guarded until this client writes it. A removal or a restore also requires the settings.
-
-    Attributes:
-        newest: If this is set, no file with a later version is removed.
     """
 
-    def __init__(self, client: AsyncClient, facts: Iterable[Fact]) -> None:
+    def __init__(self, client: AsyncClient, facts: Sequence[Fact]) -> None:
         super().__init__(client.internal.runner, timeout_s=WRITE_TIMEOUT_S)
         self._versions = {name: version for fact in facts for name, version in fact.pages.items()}
-        self.newest: int | None = None
+        self._newest = next((it.newest for it in facts if it.newest is not None), None)
+        self._witnesses = [it.witness for it in facts if it.witness]
 
     async def stat(self, names: Iterable[str]) -> list[PageStat | None]:
         found = await super().stat(names := list(names))
@@ -149,6 +168,10 @@ class GuardedClient(AsyncClient):
         return found
 
     async def put(self, pages: Mapping[str, Any], **options: Any) -> PutResult:
+        # A put has conditions only for its own pages. The balancer checks an identical page, and skips it.
+        for page in filter(None, await self.stat(self._witnesses) if self._witnesses else ()):
+            pages = {**pages, page.record.name: b""}
+            options["extras"] |= {page.record.name: page.record.extra}
         async with self._writing(pages) as versions:
             conditions = {**(options.pop("conditions", None) or {}), **versions}
             return await super().put(pages, conditions=conditions, **options)
@@ -161,12 +184,8 @@ class GuardedClient(AsyncClient):
             return await super().revise([*steps, *self._setting_checks()], **options)
 
     async def remove(self, names: Sequence[str], **options: Any) -> RemoveResult:
-        if self.newest is not None:
-            records = [it.record for it in await self.stat(names) if it]
-            if later := next((it for it in records if it.version > self.newest), None):
-                raise changed(f"{later.name} was stored")
-            names = [it.name for it in records]
-            self._versions |= {it.name: it.version for it in records}
+        if self._newest is not None:
+            names = await self._guard_older(names, self._newest)
         if (checks := self._setting_checks()) and all(map(self._versions.get, names)):
             # Unlike `remove`, `revise` accepts conditions on pages that it does not change.
             for some in grouped(names, BATCH_MAX_PAGES - len(checks)):
@@ -177,6 +196,20 @@ class GuardedClient(AsyncClient):
         async with self._writing(names) as versions:
             conditions = {**(options.pop("conditions", None) or {}), **versions}
             return await super().remove(names, conditions=conditions, **options)
+
+    async def _guard_older(self, names: Sequence[str], newest: int) -> list[str]:
+        """Guard the files and releases among some pages, and return the pages that exist.
+
+        Raise HttpError for a later version. That includes a later release, which may share the older files.
+        """
+        states = {state_name(site_of(it)) for it in names if kind_of(it) is Kind.RELEASE}
+        found = {it.record.name: it.record.version for it in await self.stat({*names, *states}) if it}
+        versions = {name: version for name, version in found.items() if kind_of(name).has_history}
+        if later := next((name for name, version in versions.items() if version > newest), None):
+            what = f"a release of {site_of(later)}/" if kind_of(later) is Kind.RELEASE else later
+            raise changed(f"{what} was stored")
+        self._versions |= {it: versions[it] for it in names if it in versions}
+        return [it for it in names if it in found]
 
     def _setting_checks(self) -> list[Step]:
         settings = (it for it in self._versions.items() if kind_of(it[0]) is Kind.CONFIG)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from dws.access.exposure import is_headers_file
 from dws.client.download import LocatePages, Page
 from dws.deploy.rule_files import WITHHELD_HEADERS
-from dws.errors import DwsError, NotFound, OverBound
+from dws.errors import DwsError, NotFound, OverBound, Refused
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB, LIST_MAX_ENTRIES, MIB, TIME_MAX
@@ -100,11 +100,16 @@ class Downloads:
             state, newest = await self._folder_state(download, files, memory.owner)
         return replace(download.link, state=state, newest=newest)
 
-    async def has_ended(self, name: str, link: Link) -> bool:
-        """Return True if a link's stored file has changed. Folders and releases are too costly to check."""
-        if name.endswith("/") or link.release:
-            return False
-        return link.state != (await self._stored_version(name, link))[1]
+    async def has_ended(self, download: Download) -> bool:
+        """Return True if a link's files have changed. In doubt, the link is live, and can be withdrawn."""
+        name, link = download.name, download.link
+        if not (name.endswith("/") or link.release):
+            return link.state != (await self._stored_version(name, link))[1]
+        try:
+            return link.state != (await self.pinned(download)).state
+        except (DwsError, HttpError) as error:
+            _log.debug("cannot read the files of a link to %a: %s", name, error)
+            return type(error) in (NotFound, Refused)
 
     async def send(self, request: Exchange, download: Download) -> None:
         with self._transfers.admit(request, _owner(download)) as memory:

@@ -90,23 +90,23 @@ class ReleaseFiles:
     def __init__(self, caller: Caller, site: str, release: Release, files: _FileList) -> None:
         self._caller = caller
         self.site = site
-        self._release = release
+        self.release = release
         self._files = files
 
     def check(self, name: str) -> None:
         if not name.startswith(self.site):
             raise BadRequest(f"{name[:80]!r} is not in the site {self.site}")
-        self._caller.check_release(self.site, self._release, name[len(self.site) - 1 :])
+        self._caller.check_release(self.site, self.release, name[len(self.site) - 1 :])
 
     def may_read(self, name: str) -> bool:
-        return self._caller.may_read_release(self.site, self._release, name[len(self.site) - 1 :])
+        return self._caller.may_read_release(self.site, self.release, name[len(self.site) - 1 :])
 
     async def files(self, names: Sequence[str]) -> list[Entry]:
         found = []
         for name in names:
             index = self._index(name)
             if index == len(self._files) or self._files[index][0] != name:
-                raise NotFound(f"no such file in release {self._release.number}: {name}")
+                raise NotFound(f"no such file in release {self.release.number}: {name}")
             found.append(self._entry(*self._files[index]))
         return found
 
@@ -125,7 +125,7 @@ class ReleaseFiles:
         return bisect_left(self._files, name, key=lambda pair: pair[0])
 
     def _entry(self, name: str, file: File) -> Entry:
-        return Entry(name, file.size, self._release.made_at, blob_name(self.site[:-1], file.digest))
+        return Entry(name, file.size, self.release.made_at, blob_name(self.site[:-1], file.digest))
 
 
 FileSource = StoredFiles | ReleaseFiles

@@ -27,7 +27,7 @@ from dws.errors import OverBound
 from dws.protocol.messages import Record
 from dws.protocol.names import SHARE_LINKS
 from dws.sdk.paging import pages_of
-from dws.tenancy.config import DEFAULTS
+from dws.tenancy.config import DEFAULTS, ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import AccessKey, BadToken
 from dws.web.base.content.reasons import known_bucket
@@ -87,6 +87,11 @@ class Download(Struct, frozen=True):
     caller: Caller
 
 
+def maker_of(link: Link, config: ClusterConfig) -> Caller:
+    """Return the caller who made a link. Its key, if it has one, must be valid."""
+    return Caller(config, Principal.of_key(FrontEnd.CONSOLE, config.keys[link.key]) if link.key else KEYLESS)
+
+
 def pack_selection(paths: Sequence[str]) -> str:
     """Return relative paths in a form that fits into a URL. Raises OverBound."""
     packed = base64.urlsafe_b64encode(zlib.compress(msgspec.json.encode(sorted(paths)))).decode()
@@ -134,7 +139,7 @@ class Links:
             ) from None
         if not hmac.compare_digest(expected.encode(), link.signature.encode()):
             raise HttpError(403, "this link is not valid; check that it was copied whole, or ask for another")
-        return Caller(config, Principal.of_key(FrontEnd.CONSOLE, key) if key else KEYLESS)
+        return maker_of(link, config)
 
     async def check_not_withdrawn(self, link: Link) -> None:
         if link.id and not await self._client.internal.record(SHARE_LINKS + link.id):
@@ -160,7 +165,8 @@ class Links:
         """Store the record of a share link. The link's URL cannot be derived from it."""
         page = SHARE_LINKS + link.id
         extra = {"name": name, "link": msgspec.json.encode(replace(link, only="")).decode()}
-        await self._client.put({page: b""}, extras={page: extra}, expires={page: link.expires})
+        # A selection is too large for the metadata.
+        await self._client.put({page: link.only.encode()}, extras={page: extra}, expires={page: link.expires})
 
     async def stored(self, id_prefix: str, after: str = "") -> AsyncIterator[tuple[str, Link, Record]]:
         """Yield the file or folder, the link and the record of each share link, in the order of their ids."""

@@ -27,11 +27,12 @@ export function filePage({session, parameters}) {
 
 const deployedFile = (session, name, source, buttons) => loader(() => describeFile(name, source), file => {
   if (!file) return emptyState(`Release ${source.release} has no such file.`);
+  const edited = {...source, seen: file.seen};
   fill(buttons,
     file.is_live && mayDeploy(session, source.site) && [
-      button("Delete", () => deleteFromSite([name], source)),
-      button("Rename", () => renameDialog(file, source)),
-      editButtons(session, file, source),
+      button("Delete", () => deleteFromSite([name], edited)),
+      button("Rename", () => renameDialog(file, edited)),
+      editButtons(session, file, edited),
     ],
     button("Download", () => download(name, source), "primary"));
   return [card("Preview", null, preview(file, source)), card("Details", null, detailsOf(file), publicUrl(file))];

@@ -113,23 +113,29 @@ export function shareDialog({name, seen}) {
   });
 }
 
+// Return the number of `files`, the `size_bytes` and the `seen` of each file or folder.
+export async function sizesOf(items) {
+  const sizes = [];
+  for (const item of items) sizes.push(isFolder(item.name) ? await get("folder-size", {path: item.name}) : {...item, files: 1});
+  return sizes;
+}
+
 // `items` are files ({name, size_bytes}) and folders ({name}) below `folder`.
 export async function deleteDialog(items, folder) {
   const names = items.map(item => item.name), hasFolders = names.some(isFolder), isOne = names.length === 1;
-  const progress = note(), done = new Set(), sizes = [], asking = consent("allow_public");
-  for (const item of items) sizes.push(isFolder(item.name) ? await get("folder-size", {path: item.name}) : {...item, files: 1});
+  const progress = note(), done = new Set(), sizes = await sizesOf(items), asking = consent("allow_public");
   const total = key => sizes.reduce((sum, each) => sum + each[key], 0), size = bytes(total("size_bytes"));
   // At the top level, each folder is a bucket with a history of its own.
   const described = isOne && hasFolders ? sizes[0] : folder, recovery = recoveryText(described);
   const seenOf = name => ({...sizes[names.indexOf(name)].seen, ...described.seen});
-  const counted = `${sizes.some(each => each.has_more) ? "more than " : ""}${files(total("files"))} (${size})`;
+  const counted = `${files(total("files"))} (${size})`;
   const what = !isOne ? counted : hasFolders ? `${counted} in ${names[0]} and its subfolders` : `${names[0]} (${size})`;
   const line = names.length <= LISTED_NAMES && (() => dws("rm", hasFolders && "-r", names, asking.isGiven() && "--allow-public"));
   const partOf = async () => {
     const stoppedAt = names.findIndex(name => !done.has(name) && !isPasswordFile(name));
     let deleted = sizes.filter((_, index) => done.has(names[index])).reduce((sum, each) => sum + each.files, 0);
     if (isFolder(names[stoppedAt] ?? "")) deleted += Math.max(0, sizes[stoppedAt].files - await filesLeftIn(names[stoppedAt]));
-    return [sizes.some(each => each.has_more) ? "an unknown part" : deleted, counted];
+    return [deleted, counted];
   };
   openDialog(`Delete ${isOne && hasFolders ? "the folder " : ""}${subjectOf(names)}?`, {
     body: [

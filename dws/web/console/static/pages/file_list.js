@@ -55,14 +55,15 @@ function outermost(items) {
 
 // Moving or renaming a file also deletes it.
 const mayDelete = (folder, source) => source.site ? folder.may_edit : folder.may_delete_files;
-const askToDelete = (items, folder, source) => source.site ? deleteFromSite(items.map(item => item.name), source) : deleteDialog(items, folder);
+const edited = (folder, source) => source.site ? {...source, seen: folder.seen} : source;
+const askToDelete = (items, folder, source) => source.site ? deleteFromSite(items.map(item => item.name), edited(folder, source)) : deleteDialog(items, folder);
 
 function selectionButtons(session, items, folder, source) {
   const names = items.map(item => item.name);
   return [
     button("Download", () => downloadSelection(folder.path, names, source), "", "the selection"),
     mayDelete(folder, source) && [
-      button("Move", () => moveDialog(session, items, folder.path, source), "", "the selection"),
+      button("Move", () => moveDialog(session, items, folder.path, edited(folder, source)), "", "the selection"),
       button("Delete", () => askToDelete(items, folder, source), "red", "the selection"),
     ],
   ];
@@ -97,7 +98,7 @@ function row(item, view, {first: folder, source}, selection) {
       isFile && !source.site && button("Share", () => shareDialog(item), "quiet", label),
       button("Download", () => download(name, source), "quiet", label),
       mayDelete(folder, source) && [
-        button("Rename", () => renameDialog(item, source), "quiet", label),
+        button("Rename", () => renameDialog(item, edited(folder, source)), "quiet", label),
         button("Delete", () => askToDelete([item], folder, source), "quiet red", label),
       ]),
   ];

@@ -35,7 +35,7 @@ const mayUpload = folder => folder.is_deployed ? folder.may_edit : folder.may_wr
 
 async function uploadTo(folder, source, picked, signal) {
   if (!folder || !mayUpload(folder)) throw new Error(source.site ? "Only the live release can be changed, with a key that may deploy." : "Your key may not upload to this folder.");
-  if (folder.is_deployed) return uploadToSite(folder.path, liveSource(folder), picked, signal);
+  if (folder.is_deployed) return uploadToSite(folder.path, {...liveSource(folder), seen: folder.seen}, picked, signal);
   if (picked.some(({file}) => file.name === "netlify.toml")) notify("Uploaded here, only the passwords of netlify.toml apply. A deploy applies its other rules too.", {tone: "warn"});
   return startUpload(folder, picked);
 }

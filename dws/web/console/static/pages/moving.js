@@ -6,7 +6,8 @@ import {openDialog} from "../dialog.js";
 import {loader, pagedTable} from "../lists.js";
 import {baseName, currentRoute, hrefOf, isFolder, isValidPath, parentOf, refresh, visible} from "../routing.js";
 import {button, checkbox, el, field, fill, input, note, notify} from "../ui.js";
-import {subjectOf, workThrough} from "./file_actions.js";
+import {files} from "../wording.js";
+import {sizesOf, subjectOf, workThrough} from "./file_actions.js";
 import {moveInSite} from "./site_files.js";
 import {loadListing} from "./sources.js";
 
@@ -19,11 +20,11 @@ const OPTIONS = {
 
 const slashOf = name => isFolder(name) ? "/" : "";
 
-export function renameDialog(item, source = {}) {
+export async function renameDialog(item, source = {}) {
   const {name} = item;
   const box = input("name", {required: true, value: baseName(name)});
   const typed = () => box.value.trim().replace(/\/$/, "");
-  openMoveDialog("Rename", [item], source, box, field("New name", box), () => parentOf(name) + typed() + slashOf(name));
+  await openMoveDialog("Rename", [item], source, box, field("New name", box), () => parentOf(name) + typed() + slashOf(name));
   const dot = box.value.lastIndexOf(".");
   box.setSelectionRange(0, dot > 0 && !isFolder(name) ? dot : box.value.length);
 }
@@ -55,10 +56,10 @@ export function moveDialog(session, items, path, source = {}) {
   };
   browse(path);
   const body = [field("To the folder", box, "Choose a folder below, or type the name of a new one."), picker];
-  openMoveDialog("Move", items, source, box, body, name => folder() + baseName(name) + slashOf(name));
+  return openMoveDialog("Move", items, source, box, body, name => folder() + baseName(name) + slashOf(name));
 }
 
-function openMoveDialog(verb, items, source, box, body, targetOf) {
+async function openMoveDialog(verb, items, source, box, body, targetOf) {
   const names = items.map(item => item.name);
   const checkedTargets = () => {
     const targets = new Map(names.map(name => [name, targetOf(name)]).filter(([name, target]) => name !== target)), first = targetOf(names[0]);
@@ -68,19 +69,20 @@ function openMoveDialog(verb, items, source, box, body, targetOf) {
   };
   if (source.site) return moveInSite(verb, names, source, body, checkedTargets);
   const consents = el("div", {class: "stack", hidden: true}), progress = note(), done = new Set();
+  const sizes = await sizesOf(items), total = sizes.reduce((sum, each) => sum + each.files, 0);
   let warning = "";
   const options = () => [...consents.querySelectorAll(":checked")].map(each => each.name);
   // A consent holds only for the target for which it was asked.
   box.addEventListener("input", () => fill(consents).hidden = true);
   const line = names.length === 1 && (() => dws("mv", names[0], targetOf(names[0]), options().map(each => `--${each.replace("_", "-")}`)));
   openDialog(`${verb} ${subjectOf(names)}`, {
-    body: [body, progress, consents], line, submit: verb,
+    body: [body, names.some(isFolder) && note(`This moves ${files(total)}.`), progress, consents], line, submit: verb,
     run: async signal => {
       const targets = checkedTargets(), target = targetOf(names[0]);
       const allowed = {allow_unseen: false, ...Object.fromEntries(options().map(each => [each, true]))};
       try {
         await workThrough("mv", [...targets.keys()], {done, progress, signal}, async name => {
-          const {warnings} = await post("moves", {source: name, target: targets.get(name), seen: items[names.indexOf(name)].seen, ...allowed});
+          const {warnings} = await post("moves", {source: name, target: targets.get(name), seen: sizes[names.indexOf(name)].seen, ...allowed});
           if (warnings) warning = ` Note that ${warnings[0]}.`;
         });
       } catch (error) {

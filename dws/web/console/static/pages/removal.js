@@ -13,7 +13,7 @@ export const deleteBucketButton = ({may_delete: mayDelete, name, path}) => mayDe
   removalDialog(plan, {
     kind: "bucket", name, page: "files", line: dws("bucket", "rm", "-r", name.startsWith("-") ? path : name),
     history: "An administrator can bring the files back",
-    send: () => remove("buckets", {name, plan: plan.plan}),
+    send: () => remove("buckets", {name, plan: plan.plan, seen: plan.seen}),
   });
 }, "quiet red", `the bucket ${name}`);
 
@@ -32,7 +32,7 @@ export const deleteSiteButton = ({may_delete: mayDelete, site, seen}) => mayDele
         message("warn", `The files that were uploaded to ${site} without a deploy are deleted too, because they could otherwise become public. Move them first if you need them.`),
       note("The bucket and its access keys stay.", plan.apps.length > 0 && " The prefixes of the apps stay reserved."),
     ],
-    send: () => remove("site", {site, plan: plan.plan, seen}),
+    send: () => remove("site", {site, plan: plan.plan, seen: {...seen, ...plan.seen}}),
   });
 }, "red");
 

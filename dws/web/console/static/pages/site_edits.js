@@ -16,7 +16,7 @@ const EDIT_MAX_BYTES = 1024 * 1024;
 const BINARY_TYPE = /^(image\/(?!svg)|audio\/|video\/|font\/|application\/(pdf|zip|gzip|wasm))/;
 const EDIT_LOCALLY = "Download it, change it on your computer, and use Replace.";
 
-// `source` is the active release, as {site, release}.
+// `source` is the active release, as {site, release, seen}.
 export const editButtons = (session, file, source) => [
   !BINARY_TYPE.test(file.content_type) && button("Edit", () => editDialog(file, source)),
   button("Replace", () => chooseFiles({isSingle: true}, ([picked]) => replaceDialog(file, source, picked.file))),
@@ -27,9 +27,9 @@ const messageInput = value => input("message", {maxlength: "1000", spellcheck: "
 const messageField = control => field("Message", control, NEW_RELEASE);
 const readText = async (name, source) => editableText(await (await open(await temporaryUrl(name, source))).arrayBuffer());
 
-async function publish(name, {site, release}, content, text, {asking, ...options}) {
+async function publish(name, {site, release, seen}, content, text, {asking, ...options}) {
   const query = {site, path: pathIn(site, name), based_on: release, message: text};
-  const made = await asking.run(answer => sendRelease("PUT", urlOf("site-file", {...query, ...answer}), content, options));
+  const made = await asking.run(answer => sendRelease("PUT", urlOf("site-file", {...query, ...answer}), content, {...options, seen}));
   showEdit(JSON.parse(made), {site, release});
 }
 
@@ -58,7 +58,7 @@ async function editDialog({name, size_bytes: sizeBytes}, source) {
 
   // After someone else's deploy, the user may save again only if that deploy has left this file as it was.
   const explainConflict = async error => {
-    const active = (await get("site", {site: base.site})).releases.find(({state}) => state === "shown")?.release;
+    const {release: active, seen} = (await get("site", {site: base.site})).releases.find(({state}) => state === "shown") ?? {};
     if (!active || active === Number(base.release)) throw error;
     const current = {site: base.site, release: active}, refusal = `Nothing was saved, because release ${active} has become active in the meantime`;
     const theirs = await readText(name, current).catch(failure => failure.status === 404 ? null : Promise.reject(error));
@@ -66,7 +66,7 @@ async function editDialog({name, size_bytes: sizeBytes}, source) {
       navigate(hrefOf("files", theirs ? {name, ...current} : {path: base.site, ...current}));
       throw new Error(`${refusal}, and has changed or removed this file. Copy your changes, cancel, and edit the new version.`);
     }
-    [base, original] = [current, theirs];
+    [base, original] = [{...current, seen}, theirs];
     throw new Error(`${refusal}. It has not changed this file, so you can save again to add your change to it.`);
   };
   openDialog(`Edit ${baseName(name)}`, {

@@ -1,6 +1,6 @@
 // Uploads, renames, moves and deletes files of the live release. Each action makes one new release.
 //
-// A `source` is that release, as {site, release}.
+// A `source` is that release, as {site, release, seen}.
 
 import {urlOf} from "../api.js";
 import {consent} from "../consent.js";
@@ -38,7 +38,7 @@ function openEditDialog(title, source, {body, edit, ...options}) {
     body: [el("div", {class: "stack", oninput: asking.clear}, body), note(NEW_RELEASE), asking.box, progress],
     run: async signal => {
       const {summary, picked = [], fields, query, page} = edit();
-      const send = answer => sendFiles(editUrl(source, {message: summary.slice(0, 200), ...query, ...answer}), filesBody(picked, fields), progress, signal);
+      const send = answer => sendFiles(editUrl(source, {message: summary.slice(0, 200), ...query, ...answer}), filesBody(picked, fields), progress, signal, source.seen);
       showEdit(await asking.run(send), source, page);
     },
   });
@@ -48,7 +48,7 @@ function openEditDialog(title, source, {body, edit, ...options}) {
 export async function uploadToSite(path, source, dropped, signal) {
   const picked = dropped.map(each => ({...each, path: path.slice(source.site.length) + each.path})), hidden = hiddenFilesChoice(picked);
   const names = filesBody(picked.map(each => ({...each, file: new Blob()})));
-  const found = await sendFiles(editUrl(source, {dry_run: true}), names, progressBar(), signal), {count, paths} = found.replaced;
+  const found = await sendFiles(editUrl(source, {dry_run: true}), names, progressBar(), signal, source.seen), {count, paths} = found.replaced;
   openEditDialog(`Upload to ${path}`, source, {
     body: [
       el("p", {}, `${files(picked.length)}, ${bytes(picked.reduce((sum, {file}) => sum + file.size, 0))}. The site's other files stay.`),
