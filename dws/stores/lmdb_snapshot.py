@@ -1,8 +1,8 @@
 """Reads an LMDB file that another process writes, without LMDB and without mapping the file.
 
 LMDB trusts its file, so a damaged one can crash a reader, and a mapped one blocks it on a slow disk. This
-reader copies the blocks of the B-tree from the page cache instead, and raises Unreadable if it cannot. Damage
-can still give wrong rows, so callers must verify them.
+reader copies the blocks of the B-tree instead, by default only from the page cache, and raises Unreadable if
+it cannot. Damage can still give wrong rows, so callers must verify them.
 
 The reader takes no lock, so even a paused one keeps no space in use. LMDB writes its commits to two header
 blocks in turn, and reuses the blocks of a commit only after it has overwritten that commit's header. A block
@@ -29,6 +29,8 @@ _log = logging.getLogger("dws.stores")
 #: The magic number, format, block size, root of the list of databases, and commit number.
 _HEADER: Final = Layout("=16xII16xI84xQ8xQ")
 _FORMAT: Final = (0xBEEFC0DE, 1)
+#: The number of rows of a named database, and its root.
+_DATABASE: Final = Layout("=32xQQ")
 #: A block's number, its kind, and the end of the offsets of its nodes.
 _BLOCK: Final = Layout("=Q2xHH2x")
 _BRANCH, _LEAF = 1, 2
@@ -78,7 +80,8 @@ class _Block(dict[int, bytes]):
 class Snapshot:
     """The latest commit of a named database, like a read transaction of py-lmdb. All reads raise Unreadable.
 
-    The database must have the default order of keys, and one value for each key.
+    The database must have the default order of keys, and one value for each key. The empty name stands for
+    the list of the file's databases.
     """
 
     def __init__(self, file: FileIO, database: bytes, read: ReadRange = read_cached) -> None:
@@ -91,9 +94,10 @@ class Snapshot:
         headers = [(0, first), (self._block_bytes, self._read(self._block_bytes, _HEADER.size))]
         self._older, self._own = sorted(headers, key=lambda it: _HEADER.unpack(it[1])[-1])
         self.root: int = _HEADER.unpack(self._own[1])[-2]
-        if (description := self.get(database)) is None:
-            raise Unreadable(f"the file has no database {database.decode()!r}")
-        self.root = int.from_bytes(description[-8:], sys.byteorder)
+        if database:
+            if len(description := self.get(database) or b"") != _DATABASE.size:
+                raise Unreadable(f"the file has no database {database!r}")
+            self.row_count, self.root = _DATABASE.unpack(description)
 
     def is_latest(self) -> bool:
         """Return True if nothing has been committed since."""
@@ -105,6 +109,10 @@ class Snapshot:
 
     def cursor(self) -> "Cursor":
         return Cursor(self)
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        (cursor := Cursor(self)).first()
+        return iter(cursor)
 
     def block(self, number: int) -> _Block:
         if (block := self._blocks.get(number)) is None:
@@ -134,6 +142,15 @@ class Snapshot:
         if data is None:
             raise Unreadable("a block of the file is missing, or is not in memory")
         return data
+
+
+def databases_in(file: FileIO) -> dict[bytes, Snapshot]:
+    """Return snapshots of a file's named databases. Their reads wait for the disk if they have to."""
+
+    def read(descriptor: int, offset: int, size: int) -> bytes | None:
+        return data if len(data := os.pread(descriptor, size, offset)) == size else None
+
+    return {name.rstrip(b"\0"): Snapshot(file, name, read) for name, _ in Snapshot(file, b"", read)}
 
 
 class Cursor:

@@ -18,7 +18,6 @@ from dws.runtime.files.store_directory import (
     STORE_NAME,
     lock_file_of,
     open_read_only,
-    path_beside_lock,
 )
 from dws.stores.pages.consistency_check import look
 from dws.stores.pages.page_reader import SharedPageReader
@@ -103,15 +102,10 @@ def test_deleted_lock_file_stops_the_writer_and_is_not_created_by_a_reader(tmp_p
             store.check_readers()
 
 
-def test_reader_shares_the_lock_of_its_own_catalog_only(tmp_path):
-    file = tmp_path / "live" / CATALOG_NAME
-    with closing(LmdbCatalogStore(file.parent)):
-        alias = path_beside_lock(file)
-        assert alias.samefile(file) and lock_file_of(alias) == lock_file_of(file).readlink()
-        shutil.copytree(file.parent, tmp_path / "copy", symlinks=True)
-        assert path_beside_lock(tmp_path / "copy" / CATALOG_NAME) is None
-    assert path_beside_lock(file) == file and not alias.is_symlink()
-    assert CatalogReader(tmp_path / "copy").head.epoch == 1
+def test_reader_needs_no_lock_file(tmp_path):
+    with closing(LmdbCatalogStore(tmp_path)):
+        lock_file_of(tmp_path / CATALOG_NAME).readlink().unlink()
+        assert CatalogReader(tmp_path).head.epoch == 1
 
 
 def test_index_that_had_a_map_of_1_tib_opens_with_39_bits_of_address_space(tmp_path):

@@ -1,33 +1,20 @@
-"""Reads a catalog of any format in a child process, because LMDB can crash or spin on a damaged file."""
+"""Reads the pages of a catalog that may have any format, and may be damaged."""
 
-import resource
-import signal
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
 from dataclasses import dataclass
-from functools import cache
-from itertools import chain, islice
+from io import FileIO
+from itertools import chain
 from pathlib import Path
-from typing import Final
 
-import lmdb
-
-from dws.catalog.disk.catalog_file import DATABASES, FORMAT, ROWS, stored_format
-from dws.catalog.disk.catalog_reader import excerpt, header_of
-from dws.catalog.disk.earlier_formats import EarlierCatalog
+from dws.catalog.disk.catalog_reader import excerpt, header_of, source_in
 from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.catalog.disk.replay import journaled_groups, replayed
 from dws.catalog.footprint import decision_footprint
 from dws.errors import IntegrityError
-from dws.protocol.limits import MIB
 from dws.protocol.messages import Horizon, Record
-from dws.runtime.isolation import ChildExited, IsolatedProcess
 from dws.stores.interface import CatalogEntry, StoredRevision
 from dws.stores.pages.page_tables import inline_key, record_key
-
-#: The CPU time without progress that ends the child. A slow disk does not count towards it.
-_SPIN_S: Final = 10.0
-_BATCH_ITEMS: Final = 500
 
 
 @dataclass(frozen=True)
@@ -50,40 +37,25 @@ def read_catalog(file: Path, directory: Path, add: Callable[[Record | bytes], No
     """
     if not file.is_file():
         raise IntegrityError("the file is missing")
-    file.open("rb").close()  # A lack of permission must not pass for damage.
-    with closing(IsolatedProcess()) as child:
-        try:
-            # A cycle in the tree can yield more rows than the file and its journal have bytes.
-            for _ in range((file.stat().st_size + MIB) // _BATCH_ITEMS):
-                for item in child.call(_next_items, file, directory, _SPIN_S):
-                    if isinstance(item, Head):
-                        return item
-                    add(item)
-        except ChildExited as error:
-            raise IntegrityError(str(error)) from error
-    raise IntegrityError("its rows never end")
+    with FileIO(file) as opened:
+        items = _checked_items(opened, directory)
+        while not isinstance(item := next(items), Head):
+            add(item)
+    return item
 
 
-def _next_items(file: Path, directory: Path, spin_s: float) -> list[Record | bytes | Head]:
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    signal.setitimer(signal.ITIMER_PROF, spin_s)
+def _checked_items(file: FileIO, directory: Path) -> Iterator[Record | bytes | Head]:
     try:
-        return list(filter(None, islice(_items(file, directory), _BATCH_ITEMS)))
-    except PermissionError:
+        yield from _items(file, directory)
+    except PermissionError:  # A lack of permission must not pass for damage.
         raise
     except Exception as error:  # Damaged data can raise anything.
         raise IntegrityError(str(error) or repr(error)) from None
 
 
-@cache
-def _items(file: Path, directory: Path) -> Iterator[Record | bytes | Head | None]:
-    """Yield the items for `add` and then the head. None only shows that the reader makes progress."""
-    environment = lmdb.open(str(file), map_size=0, subdir=False, readonly=True, lock=False, max_dbs=DATABASES)
-    source = (
-        LmdbRows(environment.begin(db=environment.open_db(ROWS, create=False)))
-        if stored_format(environment) == FORMAT
-        else EarlierCatalog(environment)
-    )
+def _items(file: FileIO, directory: Path) -> Iterator[Record | bytes | Head]:
+    """Yield the items for `add`, and then the head."""
+    source = source_in(file)
     fields = (header := header_of(source)).fields
     journaled = [it for group in journaled_groups(directory, fields) for it in group.decisions]
     entries: Iterable[CatalogEntry]
@@ -104,9 +76,10 @@ def _items(file: Path, directory: Path) -> Iterator[Record | bytes | Head | None
         uncommitted.discard(version)
         if isinstance(each, StoredRevision) and head.rebuild_state:
             yield inline_key(record_key(each.name, version))
-        yield each if isinstance(each, Record) else None
+        elif isinstance(each, Record):
+            yield each
     if isinstance(source, LmdbRows):
-        yield from (None for _ in source.verified())
+        deque(source.verified(), 0)
     decision = max([fields.decision, *(it.number for it in journaled)])
     is_replica = bool(fields.horizon or fields.position)
     horizon = Horizon(newest, sorted(uncommitted))

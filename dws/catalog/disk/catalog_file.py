@@ -6,7 +6,7 @@ and the oldest release that reads it, under the keys at which every release look
 
 import errno
 import resource
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
@@ -56,12 +56,17 @@ def stored_format(environment: lmdb.Environment) -> int | None:
     except lmdb.NotFoundError:
         return None
     with environment.begin(db=meta) as txn:
-        head, since = txn.get(b"head"), txn.get(READ_SINCE)
+        return format_in(txn.get, environment.path())
+
+
+def format_in(meta: Callable[[bytes], bytes | None], file: str) -> int | None:
+    """Like `stored_format`, given a function that reads a row of the database `meta`."""
+    head, since = meta(b"head"), meta(READ_SINCE)
     if since == FORMAT_SINCE and head != encode(_Format(FORMAT)):
         raise DamagedCatalog("the catalog's format number is damaged")
     found = None if head is None else msgspec.msgpack.decode(head, type=_Format).format
     if found not in (None, FORMAT, *EARLIER_FORMATS):
-        raise wrong_format(environment.path(), "catalog", str(found), str(FORMAT), since)
+        raise wrong_format(file, "catalog", str(found), str(FORMAT), since)
     return found
 
 

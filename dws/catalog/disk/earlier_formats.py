@@ -13,7 +13,7 @@ These formats have one LMDB database for each table. Numbers take 8 bytes, and a
 | servers | number | KnownServer |
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, TypeVar
 
 import lmdb
@@ -34,6 +34,7 @@ from dws.stores.interface import (
     SavedTime,
     StoredRevision,
 )
+from dws.stores.lmdb_snapshot import Snapshot
 
 SETTINGS_PREFIXES: Final = (CONFIG_PREFIX, RESERVATIONS_PREFIX)
 _SETTING: Final = b"setting:"
@@ -44,34 +45,25 @@ _decode_revision = msgspec.msgpack.Decoder(tuple[str, Revision]).decode
 
 
 class EarlierCatalog:
-    """A catalog file of an earlier format. Nothing may change its entries meanwhile."""
+    """A catalog file of an earlier format. Nothing may change its entries meanwhile. Raises Unreadable."""
 
-    def __init__(self, environment: lmdb.Environment) -> None:
-        self._environment = environment
-        with environment.begin() as txn:
-            names = [name.rstrip(b"\0") for name in txn.cursor().iternext(values=False)]
-        self._databases = {name.decode(): environment.open_db(name, create=False) for name in names}
+    def __init__(self, databases: Mapping[bytes, Snapshot]) -> None:
+        self._databases = databases
 
-    def _get(self, database: str, key: bytes) -> bytes | None:
-        if database not in self._databases:
-            return None
-        with self._environment.begin(db=self._databases[database]) as txn:
-            return txn.get(key)
+    def _get(self, database: bytes, key: bytes) -> bytes | None:
+        return self._databases[database].get(key) if database in self._databases else None
 
-    def _rows(self, database: str) -> Iterator[Row]:
-        if database in self._databases:
-            with self._environment.begin(db=self._databases[database]) as txn:
-                yield from txn.cursor()
+    def _rows(self, database: bytes) -> Iterable[Row]:
+        return self._databases.get(database, ())
 
     def _number(self, key: bytes) -> int:
-        return int.from_bytes(self._get("meta", key) or b"")
+        return int.from_bytes(self._get(b"meta", key) or b"")
 
     def _value(self, key: bytes, kind: type[_Value]) -> _Value | None:
-        return msgspec.msgpack.decode(raw, type=kind) if (raw := self._get("meta", key)) else None
+        return msgspec.msgpack.decode(raw, type=kind) if (raw := self._get(b"meta", key)) else None
 
-    def row_count(self, *databases: str) -> int:
-        with self._environment.begin() as txn:
-            return sum(txn.stat(self._databases[it])["entries"] for it in databases if it in self._databases)
+    def row_count(self, *databases: bytes) -> int:
+        return sum(self._databases[it].row_count for it in databases if it in self._databases)
 
     def copy_head(self, header: Header) -> None:
         """Copy everything but the entries and the outcomes. The journal stays valid for the new header."""
@@ -82,10 +74,10 @@ class EarlierCatalog:
             horizon=self._value(b"horizon", Horizon), promoted_epoch=self._number(b"promoted"),
         )  # fmt: skip
         header.put_rebuild_state(self._value(b"rebuild", RebuildState))
-        for key, _ in self._rows("starts"):
+        for key, _ in self._rows(b"starts"):
             header.fields.nonce = int.from_bytes(key[8:])
             header.put_start(int.from_bytes(key[:8]), header.fields.nonce)
-        for _, raw in self._rows("servers"):
+        for _, raw in self._rows(b"servers"):
             header.put_server(msgspec.msgpack.decode(raw, type=KnownServer))
 
     def copy_header(self, header: Header) -> None:
@@ -95,55 +87,55 @@ class EarlierCatalog:
 
     def entries(self) -> Iterator[CatalogEntry]:
         """Yield the entries. Raise DamagedCatalog at the end if a page's record is damaged or missing."""
-        left = self.row_count("pages")
-        for key, raw in self._rows("pages"):
+        left = self.row_count(b"pages")
+        for key, raw in self._rows(b"pages"):
             # The records have no checksums, but a damaged name no longer matches its key.
             if page_key((current := decode_record(raw)).name) == key:
                 left -= 1
                 yield current
         record = None
-        for key, raw in self._rows("history"):
+        for key, raw in self._rows(b"history"):
             if key.endswith(b"k"):
                 record = decode_record(raw)
             else:
                 yield StoredRevision(*_decode_revision(raw), record)
                 record = None
-        if left or "pages" not in self._databases:
+        if left or b"pages" not in self._databases:
             raise DamagedCatalog("records of the catalog are damaged or missing")
 
     def outcomes(self) -> Iterator[tuple[bytes, RememberedBatch]]:
-        for batch, raw in self._rows("batches"):
+        for batch, raw in self._rows(b"batches"):
             yield batch, msgspec.msgpack.decode(raw, type=RememberedBatch)
 
     def entries_of(self, name: str, versions: set[int]) -> Iterator[CatalogEntry]:
         """Yield the current version of a page, and the history of that version and of `versions`."""
-        if raw := self._get("pages", page_key(name)):
+        if raw := self._get(b"pages", page_key(name)):
             yield (record := decode_record(raw))
             versions = versions | {record.version}
         for key in (number_key(version) + page_key(name) for version in versions):
-            if revision := self._get("history", key + b"r"):
-                kept = self._get("history", key + b"k")
+            if revision := self._get(b"history", key + b"r"):
+                kept = self._get(b"history", key + b"k")
                 yield StoredRevision(*_decode_revision(revision), decode_record(kept) if kept else None)
 
     @property
     def is_shared(self) -> bool:
-        return self._get("meta", b"place") is not None
+        return self._get(b"meta", b"place") is not None
 
     @property
     def has_settings_index(self) -> bool:
-        return self._get("meta", _INDEXED) == number_key(self._number(b"decision"))
+        return self._get(b"meta", _INDEXED) == number_key(self._number(b"decision"))
 
-    def index_settings(self) -> None:
+    def index_settings(self, environment: lmdb.Environment) -> None:
         """Build the index of the settings, which releases before 0.6.0 neither have nor mind."""
         reserved, decision = RESERVED_PREFIX.encode(), self._number(b"decision")
-        internal = ((key, decode_record(raw)) for key, raw in self._rows("pages") if reserved in raw)
+        internal = ((key, decode_record(raw)) for key, raw in self._rows(b"pages") if reserved in raw)
         keys = [key for key, record in internal if record.name.startswith(SETTINGS_PREFIXES)]
-        with self._environment.begin(db=self._databases["meta"], write=True) as txn:
+        with environment.begin(db=environment.open_db(b"meta"), write=True) as txn:
             for key in keys:
                 txn.put(_SETTING + key, b"")
             txn.put(_INDEXED, number_key(decision))
 
     def setting_names(self) -> Iterator[str]:
-        for key, _ in self._rows("meta"):
-            if key.startswith(_SETTING) and (raw := self._get("pages", key.removeprefix(_SETTING))):
+        for key, _ in self._rows(b"meta"):
+            if key.startswith(_SETTING) and (raw := self._get(b"pages", key.removeprefix(_SETTING))):
                 yield decode_record(raw).name

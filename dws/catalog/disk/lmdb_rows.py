@@ -11,7 +11,7 @@ a *link* row, which keeps its place in the order. The rest of the key is stored 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final, NoReturn
+from typing import Final, NoReturn, cast
 from zlib import crc32
 
 import lmdb
@@ -21,6 +21,7 @@ from blake3 import blake3
 from dws.catalog.layout import HEADER, HISTORY, LISTED, PAGES, SERVERS, TOTALS, UNAPPLIED
 from dws.catalog.tables import Changes, DamagedCatalog, Row, scan
 from dws.protocol.messages import encode
+from dws.stores.lmdb_snapshot import Snapshot
 
 _PIECE_BYTES: Final = 480
 #: These two first bytes sort after those of all tables.
@@ -80,8 +81,8 @@ def _opened(key: bytes, sealed: bytes) -> bytes:
 class LmdbRows:
     """The rows as one transaction sees them. The transaction's default database must be that of the rows."""
 
-    def __init__(self, txn: "lmdb.Transaction[bytes]") -> None:
-        self.use(txn)
+    def __init__(self, txn: "lmdb.Transaction[bytes] | Snapshot") -> None:
+        self.use(cast("lmdb.Transaction[bytes]", txn))
 
     def use(self, txn: "lmdb.Transaction[bytes]") -> None:
         """Continue with another transaction."""

@@ -7,6 +7,7 @@ starts again. Until the rename, the host's gateway serves public sites from the 
 import logging
 from collections.abc import Iterator
 from contextlib import ExitStack
+from io import FileIO
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ from dws.catalog.disk.building import build_catalog, space_for
 from dws.catalog.disk.catalog_file import (
     EARLIER_FORMATS,
     FORMAT,
+    UNREADABLE,
     open_file,
     preload,
     remove_file,
@@ -30,6 +32,7 @@ from dws.errors import Full
 from dws.protocol.limits import MIB
 from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
 from dws.stores.interface import CatalogEntry
+from dws.stores.lmdb_snapshot import Unreadable, databases_in
 from dws.stores.preallocation import is_out_of_space
 
 _log = logging.getLogger("dws.balancer")
@@ -49,14 +52,16 @@ def migrate(directory: Path, map_bytes: int) -> None:
         if (found := stored_format(environment)) not in EARLIER_FORMATS:
             return
         cleanup.callback(remove_file, new_file)
-        old = EarlierCatalog(environment)
         try:
-            _offer_to_gateway(directory, old)
+            old = EarlierCatalog(databases_in(cleanup.enter_context(FileIO(directory / CATALOG_NAME))))
+            _offer_to_gateway(directory, old, environment)
             _log.info("migrating the catalog from format %s to format %d", found, FORMAT)
             preload(environment)
-            entries, count = _if_they_fit(directory, old), old.row_count("pages", "history")
+            entries, count = _if_they_fit(directory, old), old.row_count(b"pages", b"history")
             build_catalog(new_file, map_bytes, entries, old.copy_header, "migrating the catalog", count)
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, Unreadable) as error:
+            if isinstance(error.__cause__, OSError):
+                raise DamagedCatalog(UNREADABLE) from error
             raise DamagedCatalog(f"a record of the catalog is damaged: {error}") from error
         except (OSError, lmdb.Error) as error:
             if is_out_of_space(error, directory):
@@ -69,19 +74,19 @@ def migrate(directory: Path, map_bytes: int) -> None:
     _log.info("the catalog is migrated")
 
 
-def _offer_to_gateway(directory: Path, old: EarlierCatalog) -> None:
+def _offer_to_gateway(directory: Path, old: EarlierCatalog, environment: lmdb.Environment) -> None:
     """Make a catalog from before 0.6.0 usable as the last known state."""
     if not old.has_settings_index:
         # A single balancer's catalog has every acknowledged change.
         if not old.is_shared and not (directory / freshness.CONFIRMED_NAME).exists():
             freshness.confirm(directory)
         # This comes last, because the index tells the next attempt that nothing is left to do.
-        old.index_settings()
+        old.index_settings(environment)
 
 
 def _if_they_fit(directory: Path, old: EarlierCatalog) -> Iterator[CatalogEntry]:
     """Yield the entries. If they would fill the disk, stop early, and raise Full with the space for all."""
-    free_bytes, needed_bytes = free_disk_bytes(directory), MIB + _OUTCOME_BYTES * old.row_count("batches")
+    free_bytes, needed_bytes = free_disk_bytes(directory), MIB + _OUTCOME_BYTES * old.row_count(b"batches")
     for entry in old.entries():
         needed_bytes += space_for(entry)
         if needed_bytes <= free_bytes:

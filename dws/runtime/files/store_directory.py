@@ -203,7 +203,7 @@ def _move_lock_to_memory(path: Path) -> None:
     lock, link = lock_file_of(path), lock_file_of(path.with_suffix(".new"))
     target = lock_file_of(alias := _SHARED_MEMORY / f"{_lock_prefix(path)}{os.urandom(8).hex()}")
     try:
-        alias.symlink_to(path.absolute())
+        alias.symlink_to(path.absolute())  # shows whose lock file a killed node has left behind
         target.touch(0o600, exist_ok=False)
         allocate(target, _MEMORY_LOCK_BYTES)
         link.unlink(missing_ok=True)
@@ -242,16 +242,6 @@ def _lock_prefix(path: Path) -> str:
     """Identify a store by its directory's inode, so that a copy never deletes the original's lock file."""
     status = path.parent.stat()
     return f"dws-{status.st_dev:x}-{status.st_ino:x}-"
-
-
-def path_beside_lock(path: Path) -> Path | None:
-    """Return a name of an LMDB file in the directory of its real lock file, or None if there is none.
-
-    LMDB opens the lock file with O_CREAT. Through the link on a frozen volume, older kernels would block.
-    """
-    lock = lock_file_of(path).resolve()
-    alias = lock.with_name(lock.name.removesuffix("-lock"))
-    return alias if lock.exists() and alias.exists() and alias.samefile(path) else None
 
 
 def _require_lock_file(path: Path) -> None:

@@ -4,9 +4,8 @@ import asyncio
 import logging
 from math import inf
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
-import lmdb
 import msgspec
 
 from dws.catalog.disk.catalog_file import ROWS
@@ -90,7 +89,7 @@ class HostCatalog:
     def _open(self, snapshot: Snapshot) -> None:
         if snapshot is not self._snapshot:
             self._drop()
-            header = Header(Overlay(rows := LmdbRows(cast("lmdb.Transaction[bytes]", snapshot))))
+            header = Header(Overlay(rows := LmdbRows(snapshot)))
             self._reads.local = LocalCatalog(rows, header.fields.nonce, header.applied())
             self._snapshot, self._expiry = snapshot, self._link.loop.call_later(_KEEP_S, self._drop)
 

@@ -11,7 +11,6 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.backup.salvage import catalogs
 from dws.catalog.disk import freshness
 from dws.catalog.disk.catalog_reader import CatalogReader
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
@@ -121,22 +120,13 @@ def test_damaged_lmdb_files_cost_no_file(fault, data, out, seed):
     shutil.rmtree(data / "web-2")
     for file in data.glob("*/*.mdb"):
         if fault == "truncated":
-            os.truncate(file, 8192)  # The reader gets SIGBUS.
+            os.truncate(file, 8192)
         elif fault == "overwritten":
             file.write_bytes(file.read_bytes()[:8192] + Random(seed).randbytes(file.stat().st_size))
         else:
             spoil(file, b"index.html")
     assert salvage(data, out)["uncertain"]
     assert files_in(out).items() >= earlier.PAGES.items() and "/hndex.html" not in files_in(out)
-
-
-def test_catalog_reader_that_spins_is_stopped(data, out, tmp_path, monkeypatch):
-    write(data, {"/a": b"a"})
-    spin_in_c = "import itertools, lmdb; lmdb.open = lambda *_, **__: any(itertools.repeat(0))"
-    (tmp_path / "sitecustomize.py").write_text(spin_in_c)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setattr(catalogs, "_SPIN_S", 0.01)
-    assert salvage(data, out)["uncertain"] and files_in(out) == {"/a": b"a"}
 
 
 def test_store_that_was_set_aside_without_its_index_revives_nothing(data, out):

@@ -1,5 +1,7 @@
 """Reading the catalog that a killed balancer has left behind."""
 
+import mmap
+import os
 import shutil
 from contextlib import closing
 from random import Random
@@ -8,8 +10,11 @@ import pytest
 
 from dws.catalog.disk.catalog_reader import CatalogReader
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.errors import Unavailable
+from dws.runtime.files.checked_files import evict_from_cache
 from dws.runtime.files.installation_lock import installation_lock
+from dws.runtime.files.store_directory import CATALOG_NAME
 from tests.catalog.disk.decisions import decision, loaded, record
 from tests.catalog.disk.hashed_catalogs import hashed_catalog
 
@@ -28,7 +33,6 @@ def test_reader_sees_every_committed_change_whether_or_not_it_was_checkpointed(t
             model = {name: it for name, it in (model | puts).items() if name != removed}
             if rng.random() < 0.4:
                 loaded(store)
-            # LMDB does not allow one process to open a file twice.
             reader = CatalogReader(shutil.copytree(store.path, tmp_path / "killed", dirs_exist_ok=True))
             assert reader.decision == number
             assert {it.name: it for it, _ in reader.records(NAMES)} == model
@@ -45,12 +49,41 @@ def test_catalog_of_an_earlier_format_with_a_stale_index_is_refused_until_it_is_
     assert CatalogReader(directory).settings == [record(SETTINGS[1])]
 
 
-def test_missing_catalog_and_one_that_is_being_replaced_are_unavailable(tmp_path):
+def test_missing_catalog_is_unavailable(tmp_path):
     with pytest.raises(Unavailable):
         CatalogReader(tmp_path)
     assert not list(tmp_path.iterdir())
+
+
+def test_reader_needs_no_lock_of_the_directory(tmp_path):
     LmdbCatalogStore(tmp_path).close()
-    reader = CatalogReader(tmp_path)
-    with installation_lock(tmp_path), pytest.raises(Unavailable):
-        reader.records(["/a"])
-    assert reader.records(["/a"]) == []
+    with installation_lock(tmp_path):
+        assert CatalogReader(tmp_path).records(["/a"]) == []
+
+
+def test_reader_waits_for_cold_blocks(tmp_path):
+    with closing(LmdbCatalogStore(tmp_path)) as store:
+        store.commit([decision(1, [record("/a")])], store.head.epoch)
+    evict_from_cache(tmp_path / CATALOG_NAME)
+    assert CatalogReader(tmp_path).records(["/a"]) == [(record("/a"), 0.0)]
+
+
+def test_truncated_catalog_is_unavailable_and_does_not_crash_the_reader(tmp_path):
+    LmdbCatalogStore(tmp_path).close()
+    os.truncate(tmp_path / CATALOG_NAME, 2 * mmap.PAGESIZE)
+    with pytest.raises(Unavailable, match="missing"):
+        CatalogReader(tmp_path)
+
+
+def test_reader_starts_again_if_the_writer_overtakes_it(tmp_path, monkeypatch):
+    with closing(LmdbCatalogStore(tmp_path)) as store:
+
+        def commit_twice_first(self):
+            monkeypatch.undo()
+            for number in (1, 2):
+                store.commit([decision(number, [record("/a", number)])], store.head.epoch)
+                loaded(store)
+            self.verify_header()
+
+        monkeypatch.setattr(LmdbRows, "verify_header", commit_twice_first)
+        assert CatalogReader(tmp_path).records(["/a"]) == [(record("/a", 2), 0.0)]

@@ -74,7 +74,7 @@ class HostState:
                 await asyncio.sleep(wait_s)
             else:
                 self._stamp, self._loaded_at = None, time.monotonic()
-                # A block that cannot be read would crash this process too.
+                # A balancer that has crashed on the file could not revoke its confirmation.
                 if reason := finding(folder):
                     raise Unavailable(reason)
                 self._load(CatalogReader(folder))
