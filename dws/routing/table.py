@@ -5,6 +5,7 @@ site's files are compiled separately, once for each version of a file, because t
 between releases. The matcher asks for those that apply.
 """
 
+import re
 from bisect import bisect_left
 from collections.abc import Iterable
 from functools import lru_cache
@@ -23,6 +24,8 @@ from dws.tenancy.records.proxies import DOMAIN_SCOPES
 _READS: Final = ("GET", "HEAD")
 #: Without a domain, these methods belong to dws's own upload API, except below the prefix of an app.
 _OF_UPLOADS: Final = ("PUT", "DELETE", "OPTIONS")
+#: A path that all servers read alike: it has no escapes, no parameters, and no empty or dot segments.
+_PLAIN_PATH: Final = re.compile(r"(?:/[\w~-][\w.~-]*)*/?", re.ASCII)
 
 
 class Backend(Struct, frozen=True, gc=False):
@@ -59,6 +62,7 @@ class RouteTable(Struct, frozen=True, eq=False):
         root_backend: The app or proxy that gets what no file or rule answers.
         lowered_passwords: The password settings below the root, by their prefixes in lower case.
         rules: The rules of the domain. A preview has those of its site's domain too.
+        is_uniform: True if the domain has only proxies, and its rules and passwords cover all paths alike.
     """
 
     config: ClusterConfig
@@ -72,6 +76,7 @@ class RouteTable(Struct, frozen=True, eq=False):
     root_backend: Backend | None
     lowered_passwords: Settings
     rules: RuleSet
+    is_uniform: bool
 
     def origin(self, is_https: bool) -> str:
         """Return the scheme and the domain that a rule can be limited to, or "" if there is no domain."""
@@ -83,6 +88,13 @@ class RouteTable(Struct, frozen=True, eq=False):
             if f"{self.root}{path}/".startswith(backend.prefix):
                 return backend
         return None
+
+    def shared_path(self, raw_path: str) -> str:
+        """Return the path of a proxy if its guards and headers are those of this URL too, or else ""."""
+        if not (self.is_uniform and _PLAIN_PATH.fullmatch(raw_path)):
+            return ""
+        backend = self.backend_at(raw_path) or self.root_backend
+        return backend.prefix[len(self.root) :] if backend else ""
 
     def backend_for(self, method: str, path: str) -> Backend | None:
         """Return the backend that gets a request unless one of the site's files or rules takes it."""
@@ -131,9 +143,15 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
     scopes = every[bisect_left(every, (f"{root}/",)) : bisect_left(every, (f"{root}0",))]
     lowered = {(prefix.lower(), previews): config.passwords[prefix, previews] for prefix, previews in scopes}
     with_rules = tuple(dict.fromkeys(it.host for it in (domain, owner) if it and it.rules))
+    rules = _rule_set(config, with_rules) if with_rules else NO_DOMAIN_RULES
+    is_uniform = (
+        not (has_folder or config.withheld or config.unconfirmed or (domain and domain.redirect_to))
+        and all(prefix == f"{root}/" for prefix, _ in scopes)
+        and all(it.rule.path == "/*" and not (it.exceptions or it.rule.has_action) for it in rules.all)
+    )
     return RouteTable(
         config, host if domain else "", domain, preview, root, has_folder, _is_public(config, domain, root),
-        backends, root_backend, lowered, _rule_set(config, with_rules) if with_rules else NO_DOMAIN_RULES,
+        backends, root_backend, lowered, rules, is_uniform,
     )  # fmt: skip
 
 

@@ -18,6 +18,7 @@ from dws.routing.guards import Block, Token
 from dws.routing.matcher import Files, Find, Visit, has_same_rules, match
 from dws.routing.table import Backend, compile_table
 from dws.tenancy.records import Bucket, Domain, Proxy, Rule, SitePassword
+from dws.tenancy.records.proxies import domain_scope
 from tests.tenancy.test_config import config_of
 
 HOST = "shop.test"
@@ -318,3 +319,30 @@ def test_matcher_agrees_with_a_model_of_prefixes(seed):
                 assert action == File(f"/shop{path}")
             else:
                 assert action.source == ("" if proxy is None else f"dws proxy add {HOST}{proxy}")
+
+
+ONLY_PROXIES = {
+    "plain": (True, (), ()),
+    "login": (True, [Rule(forward_auth="login.test:80/auth", copy_headers=("remote-user",))], ()),
+    "conditions": (True, [Rule(methods=("POST",), block=True), Rule(response_headers={"a": "b"})], ()),
+    "exemption": (True, [Rule(no_password=True)], [SitePassword(domain_scope(HOST, ""), "ann")]),
+    "rule for a path": (False, [Rule(path="/api/in/*", block=True)], ()),
+    "exception": (False, [Rule(except_paths=("/api/in/*",), block=True)], ()),
+    "redirect": (False, [Rule(redirect="https://other.test/:splat")], ()),
+    "password for a path": (False, (), [SitePassword(domain_scope(HOST, "/api/in"), "ann")]),
+}
+
+
+@pytest.mark.parametrize("private", [(), ("/",)])
+@pytest.mark.parametrize(("is_shared", "rules", "passwords"), ONLY_PROXIES.values(), ids=ONLY_PROXIES)
+def test_url_shares_its_proxys_route_only_if_both_match_alike(is_shared, rules, passwords, private, seed):
+    shop, draw = Shop(), random.Random(seed)
+    domain = Domain(HOST, is_for_proxies=True, rules=tuple(rules))
+    records = domain, Proxy(HOST), Proxy(HOST, "/api"), *passwords
+    shop.table = table = compile_table(config_of(*records, private=private), HOST, ())
+    assert table.shared_path("/api/in/a.html") == ("/api/" if is_shared else "")
+    segments = ("api", "api", "API", "apis", "in", "a.html", "a.", "", ".", "..", "%2e%2e", "..;", "a%2Fb")
+    for path in ("/" + "/".join(draw.choices(segments, k=draw.randrange(4))) for _ in range(60)):
+        for method in METHODS if (shared := table.shared_path(path)) else ():
+            found = shop.ask(shared, method)
+            assert shop.ask(path, method) == replace(found, action=replace(found.action, path=path))

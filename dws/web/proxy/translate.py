@@ -1,8 +1,9 @@
 """Translates an HTTP client's request for an upstream or an app, as RFC 9110 requires of a proxy."""
 
-from collections.abc import Collection
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from dws.protocol.messages import AppRequest
 from dws.routing.table import Backend
@@ -28,7 +29,7 @@ from patterns.address import bracketed
 _VIA: Final = ("via", "1.1 dws")
 
 
-class AppRoute(NamedTuple):
+class AppRoute(Struct, frozen=True, gc=False):
     """The app or proxy that handles a URL path, and the path split at its prefix."""
 
     app: Backend
@@ -47,10 +48,6 @@ class AppRoute(NamedTuple):
     """The headers that only a login service may set, with their values for this one request."""
     request_headers: HeaderChanges | None = None
     """What a domain's rules do to the other headers of this one request."""
-
-    def with_login(self, names: Collection[str], values: HeaderChanges | None) -> "AppRoute":
-        """Return the route of one request, in which the headers with these names have only these values."""
-        return self._replace(vouched={**dict.fromkeys(names), **(values or {})}) if names else self
 
     def target(self, request: Exchange) -> str:
         """Return the percent-encoded path and query to send to an upstream."""

@@ -89,7 +89,7 @@ def test_repeated_headers_do_not_carry_over_anything_else_from_the_earlier_reque
             plain = gateway.route
             for field in ("vouched", "request_headers"):
                 for user in ("ann", "bob"):
-                    gateway.route = plain._replace(**{field: {"x-user": user}})
+                    gateway.route = replace(plain, **{field: {"x-user": user}})
                     assert f"X-User: {user}\r\n" in await forwarded()
             gateway.route = plain
             assert await forwarded() == first

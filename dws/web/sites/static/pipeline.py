@@ -25,6 +25,8 @@ from functools import partial
 from time import monotonic, time
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from dws.client.download import Replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
@@ -318,9 +320,12 @@ class Pipeline:
                 is_api_call = table.root_backend is not None and b"text/html" not in (fields.accept or b"")
                 rules = table.rules
                 unmet = rules.unmet(method, host, request.headers.get_all) if rules.conditions else 0
+                # The URLs of an API rarely repeat, so they share their proxy's route where they can.
+                shared = table.shared_path(request.raw_path) if table.is_uniform else ""
                 key = RouteKey(
-                    path, request.raw_path, query, is_https, method in READS, is_preflight, is_api_call,
-                    unmet, table.root, host, visitor, apps.generation, watch.generation,
+                    shared or path, shared or request.raw_path, query, is_https, method in READS,
+                    is_preflight, is_api_call, unmet, table.root, host, visitor, apps.generation,
+                    watch.generation,
                 )  # fmt: skip
                 try:
                     # 1. Resolve.
@@ -353,7 +358,12 @@ class Pipeline:
                         refuse_method(request, is_domain=domain is not None)
                     else:
                         assert isinstance(target, AppRoute)
-                        await self._forward(request, key, route, target.with_login(copied, vouched), changes)
+                        app = replace(
+                            target, path=path[len(target.root) :] if shared else target.path,
+                            vouched={**dict.fromkeys(copied), **(vouched or {})} if copied else None,
+                            request_headers=changes,
+                        )  # fmt: skip
+                        await self._forward(request, key, route, app)
                     return
                 except Unavailable as error:
                     self._routes.drop(key)
@@ -389,11 +399,8 @@ class Pipeline:
         else:
             request.response_bytes(reply.status, reply.headers, reply.body)
 
-    async def _forward(
-        self, request: Exchange, key: RouteKey, route: Route, app: AppRoute, changes: HeaderChanges | None
-    ) -> None:
-        """Pass an authorized request on to its app or proxy, with the rules' `changes` to its headers."""
-        app = app._replace(request_headers=changes) if changes else app
+    async def _forward(self, request: Exchange, key: RouteKey, route: Route, app: AppRoute) -> None:
+        """Pass an authorized request on to its app or proxy."""
         # An upstream may be a customer's, and must not learn the operator's token.
         hides = app.app.may_be_proxy and self._permission.has_token(request)
         request.is_forwarded = True
