@@ -79,7 +79,8 @@ class Call:
         connection.send_request(head, is_head=request.method == "HEAD")
         if request.more:
             self._upload = asyncio.create_task(self._send_body(connection))
-        await connection.response()
+        while not connection.status:
+            await connection.changed()
         request.data = b""
         if connection.status == SWITCHING_PROTOCOLS:
             # The new protocol begins after the request's body (RFC 9110, 7.8).

@@ -125,15 +125,10 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         """Wait until TLS is established, if the connection uses it. Raises OSError."""
         try:
             while self._is_in_handshake:
-                await self._wait()
+                await self.changed()
         except BaseException:
             self.abort()
             raise
-
-    async def response(self) -> None:
-        """Wait for `status` and `fields`. Raises UpstreamError, or the error given to `abort`."""
-        while not self.status:
-            await self._wait()
 
     def take(self) -> bytes:
         """Return the bytes that have arrived, without waiting."""
@@ -141,14 +136,14 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         return b"".join(parts)
 
     async def read(self, max_bytes: int, pass_on: PassOn | None = None) -> bytes:
-        """Return about `max_bytes` or fewer, or b"" at the end. Raises like `response`.
+        """Return about `max_bytes` or fewer, or b"" at the end. Raises like `changed`.
 
         While this waits, `pass_on` takes the input instead. When that returns False, the result may be b"".
         """
         self._read_bytes = max_bytes
         while not (self._parts or self.is_complete):
             self._pass_on = pass_on
-            await self._wait()
+            await self.changed()
             if pass_on is not None:
                 break
         return self.take()
@@ -165,12 +160,14 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self._finish(error)
         self._transport.abort()
 
-    async def _wait(self) -> None:
+    def changed(self) -> asyncio.Future[None]:
+        """Return a future that waits for input. Raises UpstreamError, or the error given to `abort`."""
         if self.is_closed:
             raise self._error or UpstreamError("the connection was closed")
-        self.resume()
+        if self._is_paused:
+            self.resume()
         self._readable = self._loop.create_future()
-        await self._readable
+        return self._readable
 
     def resume(self) -> None:
         if self._is_paused and not self._transport.is_closing():
@@ -267,12 +264,14 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     def _receive(self, data: bytes | memoryview) -> None:
         if self.is_complete:
             self.abort()  # nothing may follow a response
-        elif self._parser is None:
-            self.on_body(bytes(data))
-        else:
+        elif self._parser is not None:
             self._parse(self._parser, data)
-        if self._readable is None:
+        elif self._pass_on is None:
+            self.on_body(bytes(data))
+        elif self._pass_on(bytes(data)):
             return
+        else:
+            self._pass_on = None
         if self._pass_on is None or self.is_complete or not self._pass_on(self.take()):
             self._wake()
 
@@ -295,10 +294,10 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     def on_message_begin(self) -> None:
         if self.is_complete:
             raise ValueError("a second response follows")
+        self._raw_fields = []  # the previous response may have left trailers
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if not self.status:  # later fields are trailers
-            self._raw_fields += name, value.rstrip(b" \t")
+        self._raw_fields += name, value
 
     def on_headers_complete(self) -> None:
         assert self._parser is not None

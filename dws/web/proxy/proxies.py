@@ -133,7 +133,7 @@ class Proxies:
         if (record := self._records.get(name)) is None:
             _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
-        entry, visitor = self._entry(record), None
+        entry, visitor = self._entries.get(name) or self._entry(record), None
         head = self._head(exchange, record.path, hides_credentials, route.vouched, route.request_headers)
         request = replace(head, method=exchange.method, path=route.path, target=route.target(exchange))
         request.base_path = record.base_path

@@ -124,7 +124,8 @@ async def _ask(
     connection.send_request(head, is_head=False)
     try:
         async with asyncio.timeout(timeout_s):
-            await connection.response()
+            while not connection.status:
+                await connection.changed()
             is_expected = not words or await _body_contains(connection, words)
     except TimeoutError:
         return 0, f"it accepts connections, but did not answer GET {path} within {timeout_s:g} s"

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.protocol.limits import KIB
+from dws.web.base.content.conditional import CACHE_HEADERS, private_headers
 from dws.web.server.forwarding import PLAIN_OPTIONS, filter_response_headers
 from dws.web.server.headers import Headers, ResponseHead, Spelling, status_line
 
@@ -19,6 +20,7 @@ class _Layout(Struct, frozen=True, gc=False):
     Attributes:
         positions: The positions of the fields with each lower-case name.
         template: A format for all values, which yields the forwarded lines except Date and Content-Length.
+        private_template: The same without the headers about caching.
     """
 
     names: list[str]
@@ -26,6 +28,7 @@ class _Layout(Struct, frozen=True, gc=False):
     positions: dict[str, list[int]]
     spelling: Spelling
     template: bytes
+    private_template: bytes
 
 
 def _layout(name_lines: bytes, connection: str = "") -> _Layout:
@@ -37,9 +40,19 @@ def _layout(name_lines: bytes, connection: str = "") -> _Layout:
     for position, name in enumerate(names):
         positions.setdefault(name, []).append(position)
     copied = kept.keys() - {"date", "content-length"}
-    lines = (f"{it.replace('%', '%%')}: %b\r\n" if it.lower() in copied else "%.0b" for it in spelled)
     spelling = Spelling(zip(names, spelled, strict=True))
-    return _Layout(names, [it in kept for it in names], positions, spelling, "".join(lines).encode())
+
+    def template(wanted: set[str]) -> bytes:
+        lines = (f"{it.replace('%', '%%')}: %b\r\n" if it.lower() in wanted else "%.0b" for it in spelled)
+        return "".join(lines).encode()
+
+    private = template({it for it in copied if not it.endswith(CACHE_HEADERS)})
+    return _Layout(names, [it in kept for it in names], positions, spelling, template(copied), private)
+
+
+@lru_cache(16)
+def _private_caching(cache_control: bytes) -> str:
+    return private_headers([("cache-control", cache_control.decode("latin-1"))])[0][1]
 
 
 #: Each upstream sends the same names in the same order. Only layouts of a usual size are cached.
@@ -52,7 +65,7 @@ class ResponseFields:
     __slots__ = ("_layout", "_values", "spelling")
 
     def __init__(self, raw: list[bytes]) -> None:
-        self._values = raw[1::2]
+        self._values = tuple(map(bytes.rstrip, raw[1::2]))
         name_lines = b"\n".join(raw[::2])
         self._layout = _cached_layout(name_lines) if len(name_lines) <= KIB else _layout(name_lines)
         self.spelling = self._layout.spelling
@@ -69,7 +82,10 @@ class ResponseFields:
         values = b"\n".join(self._values).decode("latin-1").split("\n")
         return list(compress(zip(self._layout.names, values, strict=False), self._layout.is_forwarded))
 
-    def head(self, status: int, length: int) -> ResponseHead:
-        """Serialize `headers` for a body of this length."""
-        own = f"{self.spelling['content-length']}: {length}\r\n".encode()
-        return ResponseHead(status_line(status) + self._layout.template % tuple(self._values) + own, length)
+    def head(self, status: int, length: int, *, is_private: bool = False) -> ResponseHead:
+        """Serialize `headers`, or their `private_headers`, for a body of this length."""
+        template, own = self._layout.template, f"{self.spelling['content-length']}: {length}\r\n"
+        if is_private:
+            template, caching = self._layout.private_template, _private_caching(self.get("cache-control"))
+            own = f"{self.spelling['cache-control']}: {caching}\r\n{own}"
+        return ResponseHead(status_line(status) + template % self._values + own.encode(), length)

@@ -39,7 +39,8 @@ class HttpVisitor:
     def take_body(self, request: Request) -> None:
         """Put a body that has arrived into the request, or prepare to stream it. Raises HttpError."""
         exchange = self._exchange
-        self._check_size(max(request.size, exchange.received_bytes))
+        if request.size:
+            self._check_size(max(request.size, exchange.received_bytes))
         if exchange.is_received:
             request.data, exchange.unread = bytes(exchange.unread), b""
             request.size = len(request.data)
@@ -78,7 +79,8 @@ class HttpVisitor:
             exchange.reason = "the upstream itself responded with this status"
         # Without a body, the upstream's Content-Length may describe the body of a GET.
         if part and not (more or self._may_change(fields, len(part))):
-            exchange.response_prepared(status, fields.head(status, len(part)), part)
+            head = fields.head(status, len(part), is_private=self._route.is_private)
+            exchange.response_prepared(status, head, part)
             return
         headers = self._changed(status, fields.headers())
         if not more:
@@ -118,9 +120,9 @@ class HttpVisitor:
             self.part_bytes = self._download_size.size_bytes
 
     def _may_change(self, fields: ResponseFields, size_bytes: int) -> bool:
-        """Return False only if `_changed` and compression would leave a whole response as it is."""
+        """Return False only if `_changed` and compression would do no more than make a response private."""
         proxy, route = self._proxy, self._route
-        if proxy.response_headers or route.header_rules is not None or route.is_private:
+        if proxy.response_headers or route.header_rules is not None:
             return True
         return proxy.compress and is_compressible(fields.get("content-type").decode("latin-1"), size_bytes)
 

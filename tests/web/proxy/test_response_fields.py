@@ -2,6 +2,7 @@
 
 import pytest
 
+from dws.web.base.content.conditional import private_headers
 from dws.web.proxy.response_fields import ResponseFields, _cached_layout
 from dws.web.server.headers import response_head
 
@@ -25,6 +26,15 @@ def test_serialized_head_equals_that_of_the_decoded_headers(received, forwarded)
     assert fields.head(200, 7).lines == expected
     spelled = [(fields.spelling[name], value) for name, value in fields.headers()]
     assert response_head(200, spelled, 7).lines.lower() == expected.lower()
+
+
+@pytest.mark.parametrize(
+    "received", ["A: 1 ", "Cache-Control: public|CDN-Cache-Control: public|A: 1", "cache-control: No-Store"]
+)
+def test_private_head_equals_that_of_the_decoded_private_headers(received):
+    fields = ResponseFields([it.encode() for line in received.split("|") for it in line.split(": ")])
+    spelled = [(fields.spelling[name], value) for name, value in private_headers(fields.headers())]
+    assert fields.head(200, 7, is_private=True).lines.lower() == response_head(200, spelled, 7).lines.lower()
 
 
 def test_upstream_cannot_fill_the_memory_with_layouts_of_many_fields():
