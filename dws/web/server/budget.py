@@ -96,8 +96,9 @@ class Claim:
     def __init__(self, budget: SharedBudget, amount: int = 0, owner: str = "") -> None:
         self.owner = owner
         self._budget = budget
-        self.amount = 0
-        self.add(amount)
+        if amount and not budget.take(amount, owner):
+            raise TryAgain(budget.when_full)
+        self.amount = amount
 
     def add(self, amount: int) -> None:
         if amount and not self.try_add(amount):

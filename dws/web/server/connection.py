@@ -89,14 +89,30 @@ class Connection(asyncio.BufferedProtocol):
         # A TLS client can keep sending after its close_notify. OpenSSL would buffer those bytes forever.
         if self.protocol is None or self.is_at_eof:
             return
-        if self.tls is not None:
-            data = self._decrypted(self.tls, data)
-        if data:
-            if not self.protocol.receive(data):
+        if (tls := self.tls) is not None:
+            if not tls.is_begun and bytes(data[:1]).isalpha():
+                self._refuse_plain_http()
                 return
+            try:
+                data = tls.decrypt(data)
+            except ssl.SSLError as error:
+                _log.debug("TLS with %s failed: %s", self.host, error)
+                self._transport.write(tls.pending())
+                self.abort()
+                return
+            if tls.has_ended:
+                self.eof_received()
+            if not data:
+                self._send_tls_messages(tls)
+                return
+            if not self._is_negotiated:
+                self._is_negotiated = True
+                if tls.is_http2:
+                    self._change_protocol(Http2(self))
+        if self.protocol.receive(data):
             if len(data) > SLICE_BYTES:
                 self._pause(True)
-        self.wake()
+            self.wake()
 
     def eof_received(self) -> bool:
         """Handle a half-close. The connection stays open, because the client may still read responses."""
@@ -113,26 +129,15 @@ class Connection(asyncio.BufferedProtocol):
         self.active_at = self.service.now
         self.wake()
 
-    def _decrypted(self, tls: Tls, data: bytes | memoryview) -> bytes:
-        if not tls.is_begun and bytes(data[:1]).isalpha():
-            self.tls = self.writer.tls = None
-            self._change_protocol(plain := Http1(self, self._left))
-            plain.parser.refuse(HttpError(400, _PLAIN_HTTP))
-            return b""
-        try:
-            data = tls.decrypt(data)
-        except ssl.SSLError as error:
-            _log.debug("TLS with %s failed: %s", self.host, error)
-            self._transport.write(tls.pending())
-            self.abort()
-            return b""
-        if data and not self._is_negotiated:
-            self._is_negotiated = True
-            if tls.is_http2:
-                self._change_protocol(Http2(self))
-        if tls.has_ended:
-            self.eof_received()
-        return data
+    def _refuse_plain_http(self) -> None:
+        self.tls = self.writer.tls = None
+        self._change_protocol(plain := Http1(self, self._left))
+        plain.parser.refuse(HttpError(400, _PLAIN_HTTP))
+        self.wake()
+
+    def _send_tls_messages(self, tls: Tls) -> None:
+        if (pending := tls.pending()) and not self._transport.is_closing():
+            self._transport.write(pending)
 
     def _change_protocol(self, protocol: HttpProtocol) -> None:
         self.stop_input()
@@ -176,9 +181,9 @@ class Connection(asyncio.BufferedProtocol):
         if writer.waiting_bytes:
             self.active_at = self.service.now
             writer.flush()
-        # TLS messages wait until here, so that a session ticket leaves in one write with the first response.
-        if self.tls is not None and (pending := self.tls.pending()) and not self._transport.is_closing():
-            self._transport.write(pending)
+        elif self.tls is not None:
+            # Otherwise TLS messages, such as a session ticket, leave in one write with the response.
+            self._send_tls_messages(self.tls)
         if protocol is not None and not protocol.room_bytes():
             self._pause(True)
         elif self._is_paused:
@@ -243,7 +248,7 @@ class Connection(asyncio.BufferedProtocol):
             self.active_at = self.service.now
             if self.tls is not None:
                 self._transport.write(self.tls.close_notify())
-            if not self._transport.is_closing():
+            if not (self.is_at_eof or self._transport.is_closing()):
                 self._transport.write_eof()
         if self.is_at_eof and not self.writer.is_blocked:
             self._transport.close()

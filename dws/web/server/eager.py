@@ -6,7 +6,6 @@ event loop. A request that does wait is resumed by a callback of the future that
 
 import asyncio
 from collections.abc import Coroutine, Generator
-from contextlib import suppress
 from typing import TypeAlias
 
 _Steps: TypeAlias = "Generator[asyncio.Future[object], None, object]"
@@ -34,14 +33,15 @@ class EagerRun:
 
     def _resume(self, future: "asyncio.Future[object]") -> None:
         was_running, self.is_running = self.is_running, False
-        # At shutdown, the event loop cancels the tasks that such coroutines wait for.
-        with suppress(asyncio.CancelledError):
+        try:
             if not was_running:
                 # Otherwise asyncio would log the error that the cancelled coroutine no longer needs.
                 future.exception()
             elif (awaited := next(self._steps, None)) is not None:
                 self.is_running = True
                 self._resume_after(awaited)
+        except asyncio.CancelledError:
+            pass  # at shutdown, the event loop cancels the tasks that such coroutines wait for
 
 
 def run_eagerly(coroutine: Coroutine[object, None, object]) -> EagerRun | None:

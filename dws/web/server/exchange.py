@@ -91,7 +91,7 @@ class Channel(Protocol):
     def wake(self) -> None: ...
     def abort(self) -> None: ...
 
-    def write_now(self, data: bytes) -> bool:
+    def write_now(self, data: bytes | memoryview) -> bool:
         """Send bytes without the scheduler if possible. Return False if any of them have to wait."""
 
     def start_response(
@@ -189,7 +189,8 @@ class Exchange(Struct, eq=False):
     @property
     def head_key(self) -> Hashable:
         """A value that is equal for requests with the same client, version of HTTP and headers."""
-        return self.client, self.scheme, self.http_version, self.known.host, *self._raw_fields
+        peer = self.connection
+        return peer.host, peer.port, peer.tls is None, self.http_version, self.known.host, *self._raw_fields
 
     @property
     def may_switch(self) -> bool:
@@ -421,7 +422,7 @@ class Stream:
         """Send a part without waiting, as a `PassOn`. After False, `send_bytes` reports any failure."""
         if self._exchange.is_answered:
             return False
-        return not (framed := bytes(self._framed(part))) or self._connection.write_now(framed)
+        return not (framed := self._framed(part)) or self._connection.write_now(framed)
 
     def _framed(self, part: bytes | memoryview) -> bytes | memoryview:
         if self._left_bytes is not None:

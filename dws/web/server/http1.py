@@ -61,7 +61,7 @@ class Http1:
         self.writer.add(data)
         self._connection.wake()
 
-    def write_now(self, data: bytes) -> bool:
+    def write_now(self, data: bytes | memoryview) -> bool:
         if self.writer.waiting_bytes or self.writer.is_blocked:
             self.write(data)
             return False
@@ -97,13 +97,13 @@ class Http1:
             return 0
         if (current := self.parser.incoming) is None:
             return READ_BYTES
-        return 0 if _is_full(current) else max(READ_BYTES, current.wanted_bytes)
+        return 0 if current.unread and _is_full(current) else max(READ_BYTES, current.wanted_bytes)
 
     def receive(self, data: bytes | memoryview) -> bool:
-        if self.parser.is_switched and not self.unparsed:
+        if self.parser.is_switched and not self.unparsed and (current := self.parser.incoming) is not None:
             # The bytes need no parsing, and the scheduler has to act only if they stay in the exchange.
-            self.parser.feed_body(data)
-            return (current := self._current) is None or bool(current.unread)
+            current.add_body(bytes(data))
+            return bool(current.unread)
         if len(data) <= SLICE_BYTES:
             self.unparsed.append(bytes(data))
             return True

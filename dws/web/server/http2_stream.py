@@ -87,7 +87,7 @@ class Http2Stream:
 
     write = add
 
-    def write_now(self, data: bytes) -> bool:
+    def write_now(self, data: bytes | memoryview) -> bool:
         self.add(data)
         return False
 

@@ -71,9 +71,6 @@ class RequestParser:
         """Consume body bytes up to the request's Content-Length, and return the number consumed."""
         if self.incoming is None:
             return 0
-        if self.is_switched:
-            self.incoming.add_body(bytes(data))
-            return len(data)
         # httptools has checked that the value is a 64-bit number, but allows any number of leading zeros.
         length = int(self.incoming.headers.get("content-length", "").lstrip("0") or 0)
         body = data[: max(0, length - self._body_bytes)]

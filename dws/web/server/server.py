@@ -28,6 +28,7 @@ from dws.runtime.listener_store import take_inherited
 from dws.runtime.prefork import DRAIN_S
 from dws.web.server.certificates import Certificate, ExpiryReminder
 from dws.web.server.connection import Connection
+from dws.web.server.eager import run_eagerly
 from dws.web.server.handover.bulk_worker import BulkWorker
 from dws.web.server.handover.channel import Peer
 from dws.web.server.nghttp2 import api as nghttp2
@@ -124,7 +125,7 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
         if address == "::" and not socket.has_dualstack_ipv6():
             address = "0.0.0.0"
         if inherited := take_inherited(address, port):
-            keep_alive(inherited)
+            _set_connection_options(inherited)
             return inherited
         listener = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
     except OSError as error:
@@ -136,7 +137,7 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
         # Report a connection only once it has data, which saves one wake-up of the event loop.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
-        keep_alive(listener)
+        _set_connection_options(listener)
         listener.bind((address, port))
         listener.listen(_BACKLOG)
         listener.setblocking(False)
@@ -148,6 +149,12 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
         advice = "; ports below 1024 need root or CAP_NET_BIND_SERVICE" if error.errno == errno.EACCES else ""
         raise ConfigError(f"cannot listen on {Address(host, port)}: {error}{advice}") from None
     return listener
+
+
+def _set_connection_options(listener: socket.socket) -> None:
+    """Set the options that each accepted connection inherits. The event loop adds TCP_NODELAY."""
+    keep_alive(listener)
+    listener.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES)
 
 
 def _connections_max() -> int:
@@ -248,11 +255,14 @@ def _selecting(
     context_for: ContextFinder, default: ssl.SSLContext | None, protocols: list[str]
 ) -> ssl.SSLContext:
     """Return a context that hands each handshake to the context of its host name, or else to `default`."""
+    prepared: WeakSet[ssl.SSLContext] = WeakSet()
 
     def select(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: object) -> int | None:
         if (context := (context_for(name) if name else None) or default) is None:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
-        context.set_alpn_protocols(protocols)
+        if context not in prepared:
+            context.set_alpn_protocols(protocols)
+            prepared.add(context)
         session.context = context
         return None
 
@@ -295,7 +305,7 @@ class _Intake:
         self._services = list(services)
         self._bulk = bulk
         self._limit = _connections_max()
-        self._opening: set[asyncio.Task[None]] = set()
+        self._opening: set[socket.socket] = set()
 
     def is_full(self) -> bool:
         return self._count() >= self._limit
@@ -304,9 +314,7 @@ class _Intake:
         return sum(len(each.connections) for each in self._services) + len(self._opening)
 
     def add(self, service: HttpService, client: socket.socket, peer: Peer, *, is_new: bool = True) -> None:
-        task = self._loop.create_task(self._open(service, client, peer, is_new))
-        self._opening.add(task)
-        task.add_done_callback(self._opening.discard)
+        run_eagerly(self._open(service, client, peer, is_new))
 
     def tick(self) -> None:
         if self._bulk is not None:
@@ -326,19 +334,21 @@ class _Intake:
     async def end(self) -> None:
         if self._bulk is not None:
             self._bulk.end()
-        await asyncio.gather(*self._opening)
+        while self._opening:
+            await asyncio.sleep(_GRACE_TICK_S)
 
     async def _open(self, service: HttpService, client: socket.socket, peer: Peer, is_new: bool) -> None:
+        self._opening.add(client)
         try:
             if is_new and self._bulk is not None and await self._bulk.offer(service.label, client, peer):
                 return
-            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            client.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES)
             connection = Connection(service, client.fileno(), *peer)
             await self._loop.connect_accepted_socket(lambda: connection, client)
         except OSError as error:
             _log.debug("the connection from %s closed during setup: %s", peer[0], error)
             client.close()
+        finally:
+            self._opening.remove(client)
 
 
 class _Acceptor:

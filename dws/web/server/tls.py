@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from dws.protocol.limits import KIB
+from dws.web.server.budget import Claim
 
 _RECORD_BYTES: Final = 16 * KIB
 #: OpenSSL's buffers never shrink, so they get no more than this at a time.
@@ -22,6 +23,8 @@ class Tls:
         self.is_begun = False
         self.has_ended = False
         """True once the peer has sent close_notify."""
+        self.claim: Claim | None = None
+        """The claim of the one request that also counts the encrypted piece that waits for the socket."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
         if server_name is not None:
@@ -58,6 +61,9 @@ class Tls:
 
     def encrypt(self, data: bytes | memoryview) -> list[bytes]:
         """Return the records for `data`, in parts, because joining them would copy them once more."""
+        if 0 < len(data) <= _STEP_BYTES:
+            self._session.write(data)
+            return [self._outgoing.read()]
         view, parts = memoryview(data), []
         for start in range(0, len(view), _STEP_BYTES):
             self._session.write(view[start : start + _STEP_BYTES])

@@ -131,10 +131,11 @@ class ResponseWriter:
             with suppress(OSError):  # only TCP has this option
                 self._transport.get_extra_info("socket").setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, max_bytes)
 
-    def send(self, piece: bytes) -> None:
+    def send(self, piece: bytes | memoryview) -> None:
         """Send a piece without queueing it, for a caller that keeps its own queues and heeds `is_blocked`."""
         if not self._transport.is_closing():
-            self._sent_bytes += self._write(piece)
+            self._transport.writelines([piece] if self.tls is None else self.tls.encrypt(piece))
+            self._sent_bytes += len(piece)
 
     def flush(self) -> None:
         """Send queued output until the socket is full or it is another connection's turn. Raises OSError."""
@@ -145,16 +146,15 @@ class ResponseWriter:
                 return
             if self.is_blocked or self._sent_bytes >= until_bytes:
                 break
-            first = waiting[0]
-            if isinstance(first, ContentRange):
-                sent = self._send_file(first)
-            elif len(first) == self.waiting_bytes <= PIECE_BYTES:
-                waiting.popleft()
-                sent = self._write(first)
+            if isinstance(first := waiting[0], ContentRange):
+                self.waiting_bytes -= self._send_file(first)
             else:
-                sent = self._write(self._piece())
-            self._sent_bytes += sent
-            self.waiting_bytes -= sent
+                if len(piece := first) == self.waiting_bytes <= PIECE_BYTES:
+                    waiting.popleft()
+                else:
+                    piece = self._piece()
+                self.waiting_bytes -= len(piece)
+                self.send(piece)
         if self._writable is not None and not waiting:
             self._writable.set()
         if self._drained is not None:
@@ -191,15 +191,13 @@ class ResponseWriter:
         if (piece_bytes := self.piece_bytes()) > PIECE_BYTES and self.tls is None:
             self._limit_unsent(_FAST_UNSENT_MAX_BYTES)
         sent = file.send(self._socket) if self.tls is None else 0
+        self._sent_bytes += sent
         if not sent:
-            sent = self._write(file.read(_PROBE_BYTES if self.tls is None else piece_bytes))
+            self.send(piece := file.read(_PROBE_BYTES if self.tls is None else piece_bytes))
+            sent = len(piece)
         if not len(file):
             self._waiting.popleft()
         return sent
-
-    def _write(self, piece: bytes | memoryview) -> int:
-        self._transport.writelines([piece] if self.tls is None else self.tls.encrypt(piece))
-        return len(piece)
 
     async def wait_writable(self) -> None:
         """Wait until the queue has capacity for more output. Raises ClientGone."""

@@ -110,7 +110,7 @@ class Wire(asyncio.Transport):
         self.is_shut = True
 
     def close(self) -> None:
-        self.is_closed = True
+        self.is_shut = self.is_closed = True
         self.connection.connection_lost(None)
 
     abort = close

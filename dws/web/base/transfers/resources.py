@@ -3,7 +3,6 @@
 import resource
 from pathlib import Path
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from dws.errors import TryAgain
 from dws.protocol.limits import KIB, UPLOADS_MAX
@@ -12,7 +11,6 @@ from dws.web.base.transfers.scratch import Scratch
 from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
-from dws.web.server.tls import Tls
 from dws.web.server.writer import PIECE_BYTES
 
 #: The memory of a request that waits for its client: its objects, and one small piece of its body.
@@ -54,17 +52,15 @@ class Transfers:
         self.scratch = Scratch(directory)
         self.body_limits = BodyLimits()
         self.bodies: set[BodyReader] = set()
-        #: The one claim of each connection that also counts the encrypted piece that waits for its socket.
-        self._tls_claims: WeakKeyDictionary[Tls, Claim] = WeakKeyDictionary()
 
     def admit(self, request: Exchange, bucket: str) -> Claim:
         """Reserve memory for a request until the returned claim is released. Raises TryAgain."""
         size_bytes = self._stream_bytes if request.http_version == "2.0" else REQUEST_BYTES
         tls = request.connection.tls
-        if tls is None or (tls in self._tls_claims and self._tls_claims[tls].amount):
+        if tls is None or (tls.claim is not None and tls.claim.amount):
             return Claim(self.requests, size_bytes, bucket)
-        claim = self._tls_claims[tls] = Claim(self.requests, size_bytes + PIECE_BYTES, bucket)
-        return claim
+        tls.claim = Claim(self.requests, size_bytes + PIECE_BYTES, bucket)
+        return tls.claim
 
     def interrupt_uploads(self) -> None:
         """Fail the uploads that are still arriving, so that their clients get a response before an exit."""

@@ -2,38 +2,43 @@
 
 import asyncio
 import socket
+from contextlib import suppress
 from typing import Final
 
 from dws.web.server.handover.opening import OPENING_MAX_BYTES, Opening, parse_opening
 
 #: Each look parses from the start, so a client that sends single bytes must not get one look for each.
 _LOOKS_MAX: Final = 32
+_PEEK: Final = socket.MSG_PEEK | socket.MSG_DONTWAIT
 
 
 async def peek_opening(client: socket.socket, timeout_s: float) -> Opening | None:
     """Return what a client asks for, or None if its input ends first. Raises OSError.
 
-    If the client is too slow, the result is an empty Opening.
+    If the client is too slow, the result is an empty Opening. This needs no asyncio task.
     """
-    deadline = asyncio.get_running_loop().time() + timeout_s
     data = _peek(client)
-    for _ in range(_LOOKS_MAX):
-        if data and (opening := parse_opening(data)) is not None:
-            return opening
-        seen_bytes = len(data)
-        try:
-            async with asyncio.timeout_at(deadline):
+    if data and (opening := parse_opening(data)) is not None:
+        return opening
+    return await asyncio.create_task(_wait_for_opening(client, len(data), timeout_s))
+
+
+async def _wait_for_opening(client: socket.socket, seen_bytes: int, timeout_s: float) -> Opening | None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            for _ in range(_LOOKS_MAX):
                 await _wait_for_input(client, seen_bytes + 1)
-        except TimeoutError:
-            break
-        if len(data := _peek(client)) == seen_bytes:
-            return None
+                if len(data := _peek(client)) == seen_bytes:
+                    return None
+                if (opening := parse_opening(data)) is not None:
+                    return opening
+                seen_bytes = len(data)
     return Opening()
 
 
 def _peek(client: socket.socket) -> bytes:
     try:
-        return client.recv(OPENING_MAX_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        return client.recv(OPENING_MAX_BYTES, _PEEK)
     except BlockingIOError:
         return b""
 
