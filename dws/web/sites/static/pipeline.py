@@ -300,7 +300,7 @@ class Pipeline:
                 await apps.refresh()
             while True:
                 table, method = self.table_of(request), request.method
-                host, domain = table.host, table.domain
+                host, domain, rules = table.host, table.domain, table.rules
                 fields, is_https = request.known, request.connection.tls is not None
                 if (proto := fields.x_forwarded_proto) and self._proxies.trusts(request.connection.host):
                     is_https = says_https(proto)
@@ -318,7 +318,6 @@ class Pipeline:
                         visitor = previewer
                 is_preflight = method == "OPTIONS" and "access-control-request-method" in request.headers
                 is_api_call = table.root_backend is not None and b"text/html" not in (fields.accept or b"")
-                rules = table.rules
                 unmet = rules.unmet(method, host, request.headers.get_all) if rules.conditions else 0
                 # The URLs of an API rarely repeat, so they share their proxy's route where they can.
                 shared = table.shared_path(request.raw_path) if table.is_uniform else ""
@@ -358,12 +357,11 @@ class Pipeline:
                         refuse_method(request, is_domain=domain is not None)
                     else:
                         assert isinstance(target, AppRoute)
-                        app = replace(
+                        await self._forward(request, key, route, replace(
                             target, path=path[len(target.root) :] if shared else target.path,
                             vouched={**dict.fromkeys(copied), **(vouched or {})} if copied else None,
                             request_headers=changes,
-                        )  # fmt: skip
-                        await self._forward(request, key, route, app)
+                        ))  # fmt: skip
                     return
                 except Unavailable as error:
                     self._routes.drop(key)

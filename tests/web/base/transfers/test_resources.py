@@ -16,7 +16,7 @@ def request(version="1.1", tls=None):
 
 def test_one_stream_of_a_tls_connection_counts_the_buffer_of_the_connection(monkeypatch):
     monkeypatch.setattr("resource.getrlimit", lambda _: (2**19, 2**19))
-    transfers, stream = Transfers(), request("2.0", Mock())
+    transfers, stream = Transfers(), request("2.0", Mock(claim=None))
     with transfers.admit(stream, "a") as first:
         assert (first.amount, transfers.admit(stream, "a").amount) == (80 * KIB, 16 * KIB)
     assert transfers.admit(stream, "a").amount == 80 * KIB
