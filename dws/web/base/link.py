@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections.abc import Callable, Mapping, Sequence
 
 from dws.auth.keyring import Keyring
 from dws.host.directory import directory_of_keys
@@ -26,6 +27,7 @@ from dws.web.base.sites.snapshots import Snapshots
 from dws.web.base.transfers.local_files import LocalFiles
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S, Transfers
 from dws.web.base.uptime import UptimeCheck
+from dws.web.base.verdicts import Streak
 
 
 class ClusterLink:
@@ -42,6 +44,8 @@ class ClusterLink:
         self.host_id = identity.host_id if directory and (identity := directory.identity()) else ""
         self.listeners: list[tuple[str, int]] = []
         """The addresses and ports at which this process serves HTTP."""
+        self.upstream_streaks: Callable[[], Mapping[str, Sequence[Streak]]] = dict
+        """Returns the results of the requests to each proxy's upstreams. The front end for sites sets it."""
         self.calls = LocalCalls(self.loop, self.balancer, keyring, settings.max_stale_s, settings.place)
         leader = self.calls.balancers
         leader.watch = BalancerWatch(self.calls.context, leader.addresses, self.key, settings.data)

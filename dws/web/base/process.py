@@ -10,7 +10,7 @@ import mmap
 import os
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from datetime import datetime
 from typing import ClassVar, Final, Generic, TypeVar
@@ -37,7 +37,6 @@ from dws.web.base.log_recorder import recorder_of
 from dws.web.base.metrics.request_counts import WORKER_BYTES, RequestCounts
 from dws.web.base.results import ROW_BYTES, Results
 from dws.web.base.settings import ProcessSettings
-from dws.web.base.verdicts import Streak
 from dws.web.certificates.front import REDIRECT_PORT, HttpsFront, redirect_listeners
 from dws.web.certificates.plain_http import RedirectApplication
 from dws.web.server.access_log import AccessLog, access_log_of
@@ -82,10 +81,6 @@ class FrontEndApp(ABC):
 
     def report(self, beat: FrontEndBeat) -> None:  # noqa: B027
         """Update the front end's part of the next heartbeat."""
-
-    def upstream_streaks(self) -> Mapping[str, Sequence[Streak]]:
-        """Return the results of the requests to each proxy's upstreams."""
-        return {}
 
     def close(self) -> None:  # noqa: B027
         """Release resources after the last response, before the link is closed."""
@@ -255,7 +250,7 @@ class Process(ABC, Generic[_Settings]):
             closing(self.front_end(link, port)) as front_end,
             ExitStack() as tasks,
         ):
-            results = Results(lambda: link.watch.config, front_end.upstream_streaks, *self.table("results"))
+            results = Results(lambda: link.watch.config, link.upstream_streaks, *self.table("results"))
             tasks.callback(asyncio.create_task(results.share_forever()).cancel)
             heartbeat = Heartbeat(link, self._beat(port), front_end.report, results.report)
             tasks.callback(heartbeat.close)

@@ -36,6 +36,8 @@ class Streak(Struct, array_like=True, gc=False):
         failed_at: The times of the latest FAILURES_MIN failures, oldest first.
         requests: For the latest paths that failed, the hashes of the path and of its latest request.
         reason: Why the latest request failed.
+        tried_at: When an upstream last got a request.
+        is_outdone: True if another upstream has served one of the requests that failed.
     """
 
     succeeded_at: float = -inf
@@ -44,11 +46,13 @@ class Streak(Struct, array_like=True, gc=False):
     failed_at: tuple[float, ...] = ()
     requests: tuple[tuple[int, int], ...] = ()
     reason: str = ""
+    tried_at: float = -inf
+    is_outdone: bool = False
 
     def succeed(self, now: float) -> None:
         self.succeeded_at = now
         if self.count:
-            self.count, self.failed_at, self.requests, self.reason = 0, (), (), ""
+            self.count, self.failed_at, self.requests, self.reason, self.is_outdone = 0, (), (), "", False
 
     def fail(self, method: str, target: str, reason: str, now: float) -> None:
         self.count, self.reason = self.count + 1, reason[:UPSTREAM_TEXT_MAX]
@@ -65,8 +69,10 @@ class Streak(Struct, array_like=True, gc=False):
         if len(self.requests) >= _PATHS_MIN:
             self.confirm(self.failed_at[-1])
 
-    def has_failed(self, method: str, target: str) -> bool:
-        return hash((method, target)) in dict(self.requests).values()
+    def confirm_if_outdone(self, method: str, target: str) -> None:
+        """Confirm the failures if they include this request, which another upstream has served."""
+        if hash((method, target)) in dict(self.requests).values():
+            self.confirmed_at, self.is_outdone = self.failed_at[-1], True
 
     @property
     def latest_at(self) -> float:

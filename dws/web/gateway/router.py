@@ -4,7 +4,7 @@ Only the process's settings decide this. No domain, bucket or release can theref
 console's origin, or receive the credentials that are meant for S3.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from datetime import datetime
 from functools import lru_cache
 from typing import Final
@@ -13,7 +13,6 @@ from dws.errors import DwsError
 from dws.protocol.addresses import host_name
 from dws.protocol.messages import FrontEndBeat
 from dws.web.base.process import FrontEndApp
-from dws.web.base.verdicts import Streak
 from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
 from dws.web.gateway.settings import CombinedSettings
 from dws.web.server.exchange import Exchange
@@ -69,9 +68,6 @@ class Router(FrontEndApp):
 
     def report(self, beat: FrontEndBeat) -> None:
         self._sites.report(beat)
-
-    def upstream_streaks(self) -> Mapping[str, Sequence[Streak]]:
-        return self._sites.upstream_streaks()
 
     def is_busy(self) -> bool:
         return self._sites.is_busy()

@@ -38,10 +38,6 @@ class UpstreamSet(Generic[Server]):
         """The health of each upstream, in the configured order."""
         self.streaks: dict[Server, Streak] = {}
         """The results of each upstream's requests."""
-        self._trial_at: dict[Server, float] = {}
-        """The upstreams whose latest request failed, and when each may be tried again if it is failing."""
-        self._outdone: set[Server] = set()
-        """Those of them that failed a request which another upstream then served."""
         self._loads: dict[Server, int] = {}
         """The requests in progress, with the upstream whose turn is next first."""
         self._probe_at: dict[Server, float] = {}
@@ -55,8 +51,6 @@ class UpstreamSet(Generic[Server]):
         self.reports = {it: self.reports.get(it, UpstreamReport(UNKNOWN)) for it in servers}
         self._loads = {it: self._loads.get(it, 0) for it in servers}
         self.streaks = {it: self.streaks.get(it, Streak()) for it in servers}
-        self._trial_at = {it: at for it, at in self._trial_at.items() if it in servers}
-        self._outdone.intersection_update(servers)
         self._note_outage(now)
 
     def usable(self, excluded: Container[Server] = ()) -> list[Server]:
@@ -65,44 +59,35 @@ class UpstreamSet(Generic[Server]):
     def choose(self, now: float, excluded: Container[Server] = ()) -> Server | None:
         """Return the upstream for a request, which counts as its load until `ended`, or None."""
         usable = self.usable(excluded)
-        if self._trial_at:
-            resting = [
-                it for it, at in self._trial_at.items() if now < at and self.streaks[it].is_failing(now)
-            ]
-            usable = [it for it in usable if it not in resting] or usable
-        if (server := min(usable, key=self._loads.__getitem__, default=None)) is not None:
-            self._loads[server] = self._loads.pop(server) + 1
-            if server in self._trial_at:
-                self._trial_at[server] = now + TRIAL_EVERY_S
+        if len(usable) > 1:
+            usable.sort(key=lambda it: (_is_resting(self.streaks[it], now), self._loads[it]))
+        if not usable:
+            return None
+        server = usable[0]
+        self._loads[server] = self._loads.pop(server) + 1
+        self.streaks[server].tried_at = now
         return server
 
     def served(self, server: Server, method: str, target: str, now: float) -> None:
         """Record that an upstream answered a request with a status below 400."""
-        if server not in self.streaks:
-            return
-        self.streaks[server].succeed(now)
-        if self._trial_at:
-            self._trial_at.pop(server, None)
-            self._outdone.discard(server)
-            for other in self._trial_at:
-                if (streak := self.streaks[other]).has_failed(method, target):
-                    streak.confirm(streak.failed_at[-1])
-                    self._outdone.add(other)
+        if server in self.streaks:
+            self.streaks[server].succeed(now)
+            for streak in self.streaks.values():
+                if streak.count:
+                    streak.confirm_if_outdone(method, target)
 
     def request_failed(self, server: Server, method: str, target: str, reason: str, now: float) -> None:
         """Record that an upstream answered a request with a server error, or gave no complete response."""
         if (streak := self.streaks.get(server)) is not None:
             was_suspect = streak.is_suspect(now)
             streak.fail(method, target, reason, now)
-            self._trial_at[server] = now + TRIAL_EVERY_S
             if not was_suspect and streak.count >= FAILURES_MIN:
                 self.suspect(server, now + _RESTART_PROBE_EVERY_S)
 
     def needs_check(self, server: Server, now: float) -> bool:
         """Return True if an upstream's probe should also request the home page, for `checked`."""
-        return (
-            server in self._trial_at and server not in self._outdone and self.streaks[server].is_suspect(now)
-        )
+        streak = self.streaks.get(server)
+        return streak is not None and streak.is_suspect(now) and not streak.is_outdone
 
     def checked(self, server: Server, status: int, now: float) -> None:
         """Record the status of an upstream's home page, which is 0 without a response."""
@@ -112,7 +97,6 @@ class UpstreamSet(Generic[Server]):
             self.streaks[server].confirm(now)
         elif status < 400:
             self.streaks[server].succeed(now)
-            del self._trial_at[server]
 
     def ended(self, server: Server) -> None:
         if server in self._loads:
@@ -160,3 +144,8 @@ class UpstreamSet(Generic[Server]):
             self._down_since = None
         elif self._down_since is None:
             self._down_since = now
+
+
+def _is_resting(streak: Streak, now: float) -> bool:
+    """Return True if an upstream is failing, and its next trial is not due yet."""
+    return streak.is_failing(now) and now < max(streak.tried_at, streak.failed_at[-1]) + TRIAL_EVERY_S

@@ -12,7 +12,6 @@ no handler, and a test tries another customer's key on every listed one. `_autho
 Raise HttpError to end a request with an error. Apps get no such write checks, even for cross-site forms.
 """
 
-from collections.abc import Mapping, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -40,7 +39,6 @@ from dws.web.base.health import answer_health_check
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import FrontEndApp
 from dws.web.base.settings import ProcessSettings
-from dws.web.base.verdicts import Streak
 from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.proxies import Proxies
@@ -96,6 +94,7 @@ class Application(FrontEndApp):
             link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies, memory
         )
         self.relays = Proxies(link, own_hosts, self.proxies, memory, self.count_proxied)
+        link.upstream_streaks = self.relays.streaks
         for configure in (self.apps.configure, self.relays.configure):
             configure(link.watch.config)
             link.watch.listeners.append(configure)
@@ -124,9 +123,6 @@ class Application(FrontEndApp):
     def stopping(self) -> None:
         for cancel in (self.apps.cancel_requests, self.relays.close):
             self.link.loop.call_later(SHUTDOWN_GRACE_S, cancel)
-
-    def upstream_streaks(self) -> Mapping[str, Sequence[Streak]]:
-        return self.relays.streaks()
 
     def is_busy(self) -> bool:
         return self.relays.is_busy()
