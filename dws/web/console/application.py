@@ -20,7 +20,7 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.console.api.call import Call, Services
-from dws.web.console.api.routes import handler_for, operation_name
+from dws.web.console.api.routes import dispatch, operation_name
 from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.caller import owner_of
 from dws.web.console.requests.responses import INERT, ISOLATED, send_error, send_json
@@ -192,9 +192,8 @@ class Console:
             with Claim(self._unverified, 1):
                 caller = await services.authenticator.caller_of(request)
             with self._transfers.admit(request, owner_of(caller.principal)):
-                handler = handler_for(request.method, path)
                 call = Call(request, reader, caller, services, Seen(request))
-                if (document := await handler(call)) is not None:
+                if (document := await dispatch(call)) is not None:
                     send_json(request, document)
         elif request.method not in READS:
             raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))

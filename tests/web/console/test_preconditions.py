@@ -20,7 +20,7 @@ from dws.sdk import password_calls
 from dws.tenancy.records import SitePassword, page_of
 from dws.web.console.api import removals
 from dws.web.console.api.call import Call
-from dws.web.console.api.routes import ROUTES
+from dws.web.console.api.routes import ROUTES, dispatch
 from dws.web.console.requests.authentication import KEYLESS
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.seen import Fact, GuardedClient, Seen, file_fact, history_fact, key_fact
@@ -324,16 +324,19 @@ def test_change_that_follows_the_comparison_is_caught_at_the_commit(cluster, cli
     assert [it.is_valid for it in client.access_keys() if it.key.name == key] == [True]
 
 
-def run_handler(cluster, handler, parameters, seen):
-    """Run a handler of the API in this process, where a test can change things between its steps."""
+def run_deletion(cluster, route, parameters, seen):
+    """Run a DELETE request in this process, where a test can change things between its steps."""
 
     async def attempt():
         async with dws.connect_async(cluster.endpoint, key=cluster.key()) as plain:
             caller = Caller(await plain.internal.config(), KEYLESS)
             request = SimpleNamespace(
-                headers={"dws-seen": json.dumps(seen)}, query_string=urlencode(parameters)
+                headers={"dws-seen": json.dumps(seen)},
+                query_string=urlencode(parameters),
+                method="DELETE",
+                path=f"/api/{route}",
             )
-            await handler(Call(request, None, caller, SimpleNamespace(client=plain), Seen(request)))
+            await dispatch(Call(request, None, caller, SimpleNamespace(client=plain), Seen(request)))
 
     asyncio.run(attempt())
 
@@ -371,10 +374,7 @@ def test_deletion_of_a_site_spares_a_release_that_follows_the_comparison(
     else:
         monkeypatch.setattr(GuardedClient, "remove", removing)
     with pytest.raises(HttpError, match=f"a release of {bucket} was stored in the meantime"):
-        run_handler(
-            cluster, ROUTES["/api/site"]["DELETE"], {"site": bucket, "plan": preview["plan"]},
-            preview.get("seen", {}),
-        )  # fmt: skip
+        run_deletion(cluster, "site", {"site": bucket, "plan": preview["plan"]}, preview["seen"])
     for name, content in (("a.css", b"shared"), ("index.html", b"theirs")):
         link = api.ok(
             "POST", "links", name=bucket + name, site=bucket, release=site.state().shown, valid_s=60
@@ -390,7 +390,7 @@ def test_two_removals_of_users_cannot_end_a_password_together(cluster, api, clie
     seen = api.ok("GET", "passwords", path=bucket)["seen"]
     precede(monkeypatch, password_calls, "write_records", lambda: client.remove_password(bucket, "bob"))
     with pytest.raises(HttpError, match="in the meantime"):
-        run_handler(cluster, ROUTES["/api/passwords"]["DELETE"], {"path": bucket, "user": "ann"}, seen)
+        run_deletion(cluster, "passwords", {"path": bucket, "user": "ann"}, seen)
     assert [it.user for it in client.passwords() if it.prefix == bucket] == ["ann"]
 
     client.set_password(bucket, "bob", "secret")

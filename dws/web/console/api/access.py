@@ -4,7 +4,6 @@ from collections import deque
 from typing import Annotated, Final
 
 from msgspec import Meta
-from msgspec.structs import asdict
 
 from dws.access.key_changes import KeyChanges
 from dws.access.log_readers import readable_folders
@@ -55,7 +54,6 @@ class _AuditQuery(Parameters):
 
 
 async def session(call: Call) -> Document:
-    call.query(Parameters)
     caller = call.caller
     logged = readable_folders(caller.principal, caller.config)
     return {
@@ -69,28 +67,20 @@ async def session(call: Call) -> Document:
 
 
 async def list_keys(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    call.query(Parameters)
-    infos = await call.client.access_keys()
-    return {
-        "keys": [it.document | call.caller.declaration(it.key) | _seen(call, it.key.name) for it in infos]
-    }
+    keys = [
+        it.document | call.caller.declaration(it.key) | shown(key_fact(call.caller.config, it.key.name))
+        for it in await call.client.access_keys()
+    ]
+    return {"keys": keys}
 
 
-def _seen(call: Call, name: str) -> Document:
-    return shown(key_fact(call.caller.config, name))
-
-
-async def create_key(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    new = await call.body(_NewKey)
-    made = await call.client.create_access_key(**asdict(new), by=call.caller.author)
+async def create_key(call: Call, body: _NewKey) -> Document:
+    made = await call.client.create_access_key(**body.given, by=call.caller.author)
     return view_of(made.key) | {"secret": made.secret, "token": made.token}
 
 
-async def revoke_key(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    query, own, by = call.query(_Revocation), call.caller.principal.key, call.caller.author
+async def revoke_key(call: Call, query: _Revocation) -> Document:
+    own, by = call.caller.principal.key, call.caller.author
     client = call.guarding(key_fact(call.caller.config, checked_key_name(query.name)))
     if not query.descendants:
         if query.since is not None:
@@ -104,17 +94,13 @@ async def revoke_key(call: Call) -> Document:
     return view_of(key) | {"descendants": revoked, "changes": left}
 
 
-async def key_changes(call: Call) -> KeyChanges:
-    call.caller.check(Action.ADMINISTER)
-    query = call.query(_KeyQuery)
+async def key_changes(call: Call, query: _KeyQuery) -> KeyChanges:
     call.seen.check(key_fact(call.caller.config, query.name))
     return await changes_by_key(call.client, query.name, query.since)
 
 
-async def audit_log(call: Call) -> Document:
+async def audit_log(call: Call, query: _AuditQuery) -> Document:
     """Return the newest entries before the cursor. Listings run forwards, so all older ones are read too."""
-    call.caller.check(Action.ADMINISTER)
-    query = call.query(_AuditQuery)
     newest: deque[Record] = deque(maxlen=_AUDIT_ENTRIES + 1)
     async for listing in pages_of(call.client, AUDIT_PREFIX, after=audit.first_page_at(query.since)):
         newest.extend(it for it in listing.records if not query.cursor or it.name < query.cursor)

@@ -2,7 +2,7 @@
 
 from functools import lru_cache
 from math import inf
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
@@ -35,13 +35,12 @@ class _Settings(Parameters):
     allow_secret: tuple[str, ...] = ()
 
     @property
-    def keep_s(self) -> float | None:
-        return inf if isinstance(self.history_s, str) else self.history_s
+    def arguments(self) -> dict[str, Any]:
+        return self.given | ({"history_s": inf} if self.history_s == "forever" else {})
 
 
 async def list_buckets(call: Call) -> Document:
     """Return the buckets that the caller may read, and the folders that it may read in other buckets."""
-    call.query(Parameters)
     folders = call.caller.folders(Action.READ)
     if folders == [ROOT]:
         infos = [info for info in await call.client.buckets() if info.name != ROOT]
@@ -50,26 +49,16 @@ async def list_buckets(call: Call) -> Document:
     return {"buckets": [await _granted_document(call, folder) for folder in folders]}
 
 
-async def create_bucket(call: Call) -> Document:
+async def create_bucket(call: Call, body: _Settings) -> Document:
     call.caller.check(Action.ADMINISTER)
-    new = await call.body(_Settings)
-    bucket = await call.client.create_bucket(
-        new.name, public=new.public, quota_bytes=new.quota_bytes or 0, history_s=new.keep_s,
-        by=call.caller.author, allow_public=new.allow_public, allow_secret=new.allow_secret,
-    )  # fmt: skip
-    return {"name": bucket.name}
+    return {"name": (await call.client.create_bucket(**body.arguments, by=call.caller.author)).name}
 
 
-async def set_bucket(call: Call) -> Document:
+async def set_bucket(call: Call, body: _Settings) -> Document:
     call.caller.check(Action.ADMINISTER)
-    new = await call.body(_Settings)
-    name = checked_bucket(new.name)
+    name = checked_bucket(body.name)
     client = call.guarding(history_fact(call.caller.config, f"/{name}/"), _bucket_fact(call, name))
-    bucket = await client.set_bucket(
-        new.name, public=new.public, quota_bytes=new.quota_bytes, history_s=new.keep_s, by=call.caller.author,
-        allow_public=new.allow_public, allow_secret=new.allow_secret,
-    )  # fmt: skip
-    return {"name": bucket.name}
+    return {"name": (await client.set_bucket(**body.arguments, by=call.caller.author)).name}
 
 
 def _bucket_fact(call: Call, name: str) -> Fact:

@@ -1,6 +1,6 @@
 """What a handler of the API gets: one request, its caller, and the services of the console's process."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
@@ -13,7 +13,6 @@ from dws.sdk.transport.config_watch import ConfigWatch
 from dws.web.base.log_reading import LogReading
 from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.caller import Caller
-from dws.web.console.requests.parameters import Parameters, body_of, query_of
 from dws.web.console.requests.seen import Fact, GuardedClient, Seen, file_fact, history_fact
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
@@ -24,7 +23,6 @@ from dws.web.server.bodies import BodyReader
 from dws.web.server.exchange import Exchange
 from dws.web.sites.uploads import UploadHandler
 
-_Parameters = TypeVar("_Parameters", bound=Parameters)
 _Result = TypeVar("_Result")
 
 
@@ -65,14 +63,6 @@ class Call(Struct, frozen=True):
     def client(self) -> AsyncClient:
         return self.services.client
 
-    def query(self, kind: type[_Parameters]) -> _Parameters:
-        return query_of(self.request, kind)
-
-    async def body(self, kind: type[_Parameters]) -> _Parameters:
-        # The parameters of a request with a body are all in that body.
-        self.query(Parameters)
-        return await body_of(self.reader, kind)
-
     def guarding(self, *facts: Fact) -> GuardedClient:
         """Return the client for a change that relies on some facts. Raises HttpError if one has changed."""
         self.seen.check(*facts)
@@ -97,5 +87,3 @@ class Call(Struct, frozen=True):
 
 
 Document = dict[str, object]
-#: Returns the JSON document to send, or None if it has sent a response itself.
-Handler = Callable[[Call], Awaitable[Document | Struct | None]]

@@ -38,8 +38,6 @@ _POLLED: Final = {
 
 
 async def backup(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    call.query(Parameters)
     status = await call.client.status()
     if status.log:  # a balancer that has lost etcd cannot read pages
         return {"backup": None}
@@ -47,25 +45,23 @@ async def backup(call: Call) -> Document:
 
 
 async def contents(call: Call) -> Contents:
-    call.caller.check(Action.ADMINISTER)
-    call.query(Parameters)
     return contents_of(await call.client.status(), await read_sites(call.client))
 
 
 async def doctor(call: Call) -> Diagnosis:
-    call.caller.check(Action.ADMINISTER)
-    call.query(Parameters)
     return await call.services.doctor.diagnose()
 
 
 async def hosts_behind(call: Call) -> Document:
     """Any key may ask, because a customer must know that a removed page may still be served."""
-    call.query(Parameters)
     return {"warnings": await hosts_behind_warnings(call.client.internal.runner)}
 
 
-async def events(call: Call) -> None:
-    call.caller.check(Action.ADMINISTER)
+class _Feed(Parameters):
+    since: str = ""
+
+
+async def events(call: Call, query: _Feed) -> None:
     await call.services.monitoring.stream(call.request)
 
 
@@ -74,36 +70,31 @@ class _NewReceiver(Parameters):
     heartbeat: bool = False
 
 
-class _Receiver(Parameters):
+class _Id(Parameters):
     id: str
 
 
 async def list_receivers(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    call.query(Parameters)
     return {"receivers": await control.list_receivers(call.client)}
 
 
-async def add_receiver(call: Call) -> control.Addition:
-    call.caller.check(Action.ADMINISTER)
-    new, key_file = await call.body(_NewReceiver), call.services.key_file
-    url = await asyncio.to_thread(checked_url, new.url, is_heartbeat=new.heartbeat)
+async def add_receiver(call: Call, body: _NewReceiver) -> control.Addition:
+    key_file = call.services.key_file
+    url = await asyncio.to_thread(checked_url, body.url, is_heartbeat=body.heartbeat)
     secret = (await asyncio.to_thread(admin_key, key_file)).pair.secret if key_file else b""
     digest = control.url_digest(url, secret)
     return await control.add_receiver(
-        call.client, url, is_heartbeat=new.heartbeat, digest=digest, by=call.caller.author
+        call.client, url, is_heartbeat=body.heartbeat, digest=digest, by=call.caller.author
     )
 
 
-async def remove_receiver(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    old = await control.remove_receiver(call.client, call.query(_Receiver).id, call.caller.author)
+async def remove_receiver(call: Call, query: _Id) -> Document:
+    old = await control.remove_receiver(call.client, query.id, call.caller.author)
     return selected(view_of(old), "id", "url")
 
 
-async def send_test_alert(call: Call) -> control.DeliveryTest:
-    call.caller.check(Action.ADMINISTER)
-    [result] = await control.send_tests(call.client, (await call.body(_Receiver)).id, call.caller.author)
+async def send_test_alert(call: Call, body: _Id) -> control.DeliveryTest:
+    [result] = await control.send_tests(call.client, body.id, call.caller.author)
     return result
 
 
@@ -114,17 +105,16 @@ class _Filters(Parameters):
     all: bool = False
 
 
-async def list_log_entries(call: Call) -> Document:
+async def list_log_entries(call: Call, query: _Filters) -> Document:
     """Return the newest entries. The reading of the log applies the caller's rights."""
-    wanted = call.query(_Filters)
-    query = query_of(site=wanted.site, bucket=wanted.bucket, key=wanted.key, has_routine=wanted.all)
-    if isinstance(key := call.caller.config.records.get(KEYS + query.key), AccessKey):
+    wanted = query_of(site=query.site, bucket=query.bucket, key=query.key, has_routine=query.all)
+    if isinstance(key := call.caller.config.records.get(KEYS + wanted.key), AccessKey):
         # The log has only the names of keys, and the earlier entries belong to a revoked key of that name.
-        query = replace(query, since=key.created_at)
-    if wanted.all:
-        query = replace(query, limit=LIMIT_MAX)  # The console's own polls are left out below.
-    page = await call.services.logs.read(call.caller.principal, LogRequest(query))
-    call.seen.check(key_fact(call.caller.config, query.key))
+        wanted = replace(wanted, since=key.created_at)
+    if query.all:
+        wanted = replace(wanted, limit=LIMIT_MAX)  # The console's own polls are left out below.
+    page = await call.services.logs.read(call.caller.principal, LogRequest(wanted))
+    call.seen.check(key_fact(call.caller.config, wanted.key))
     entries = (it for it in page.entries if not _is_poll(it))
     return {
         "entries": newest(entries, DEFAULT_LIMIT)[::-1],
@@ -138,28 +128,22 @@ def _is_poll(entry: Entry) -> bool:
     return entry.group.is_routine and entry.method == "GET" and entry.path.partition("?")[0] in _POLLED
 
 
-class _Change(Parameters):
-    id: str
-
-
 async def list_bulk_changes(call: Call) -> Document:
-    call.query(Parameters)
     # The author and the command can name an operator, a local directory or the place of the backups.
     hidden = {} if call.caller.may(Action.ADMINISTER) else {"by": "", "command": ""}
     return {"changes": [change_document(it) | hidden | shown(_fact(it)) for it in await _visible(call)]}
 
 
-async def abandon_bulk_change(call: Call) -> Document:
-    wanted = call.query(_Change).id
+async def abandon_bulk_change(call: Call, query: _Id) -> Document:
     pages = {it.name: it.version for it in await call.client.internal.records(BULK_CHANGES)}
-    if (change := next((it for it in await _visible(call) if it.id == wanted), None)) is None:
+    if (change := next((it for it in await _visible(call) if it.id == query.id), None)) is None:
         raise NotFound("there is no such unfinished change; it may have finished in the meantime")
     if change.is_running and change.by != call.caller.author:
         # A stolen key must not be able to stop the undo that repairs its damage.
         call.caller.check(Action.ADMINISTER, change.prefixes[0])
     client = call.guarding(replace(_fact(change), pages={change.page: pages.get(change.page, 0)}))
-    await client.abandon_bulk_change(wanted, by=call.caller.author)
-    return {"id": wanted}
+    await client.abandon_bulk_change(query.id, by=call.caller.author)
+    return {"id": query.id}
 
 
 def _fact(change: BulkChange) -> Fact:

@@ -50,9 +50,8 @@ class _Action(Folder):
     started_at: _Time | None = None
 
 
-async def list_deleted(call: Call) -> Document:
+async def list_deleted(call: Call, query: _Deleted) -> Document:
     """Return the last version of each deleted file below a folder. A page may be empty but not the last."""
-    query = call.query(_Deleted)
     found, cursor = await _search(call, query, enough=PAGE_ENTRIES + 1)
     if len(found) > PAGE_ENTRIES:
         del found[PAGE_ENTRIES:]
@@ -61,9 +60,8 @@ async def list_deleted(call: Call) -> Document:
     return {"folder": folder_document(call, query.path), "files": documents, "cursor": cursor}
 
 
-async def list_deletions(call: Call) -> Document:
+async def list_deletions(call: Call, query: _Deletions) -> Document:
     """Return the newest actions that deleted files in one part of a folder. A search lists single files."""
-    query = call.query(_Deletions)
     found, cursor = await _search(call, query, enough=_LISTINGS_MAX * LIST_MAX_ENTRIES)
     periods = await _outermost_periods(call, query.path, [it.revision.until for it in found])
     actions: dict[tuple[float, str], list[tuple[PageVersion, Period | None]]] = defaultdict(list)
@@ -88,14 +86,13 @@ async def list_deletions(call: Call) -> Document:
     return {"folder": folder_document(call, query.path), "deletions": documents, "cursor": cursor}
 
 
-async def record_action(call: Call) -> Document:
+async def record_action(call: Call, body: _Action) -> Document:
     """Return the time at which an action of several requests starts. Given that time, record its end."""
-    action = await call.body(_Action)
-    call.caller.check_folder(action.path, Action.DELETE)
-    if action.started_at is None:
+    call.caller.check_folder(body.path, Action.DELETE)
+    if body.started_at is None:
         return {"started_at": await balancer_time(call.client)}
-    await log_period(call.client, Period(action.kind, action.path, "", action.started_at), call.caller.author)
-    return {"started_at": action.started_at}
+    await log_period(call.client, Period(body.kind, body.path, "", body.started_at), call.caller.author)
+    return {"started_at": body.started_at}
 
 
 async def _search(call: Call, query: _Deleted, enough: int) -> tuple[list[PageVersion], str | None]:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
@@ -65,13 +65,6 @@ async def review(call: Call, prefix: str, selection: Selection) -> Document:
     }  # fmt: skip
 
 
-async def review_upload(call: Call, prefix: str, based_on: int, names: list[str]) -> Document:
-    """Describe the files of a release that new files with these names would replace."""
-    files, _ = await call.on_site(prefix, lambda site: _active_files(site, based_on))
-    uploaded = {name.removeprefix(prefix[:-1]) for name in names}
-    return {"replaced": _sample([file.path for file in files if file.path in uploaded])}
-
-
 def _active_files(site: Site, number: int) -> list[ReleaseFile]:
     check_active(state := site.state(), number)
     # A deploy grant must not reveal the names of plain files.
@@ -109,21 +102,22 @@ class _Deploy(SiteChange):
     dry_run: bool = False
 
 
-class _Edit(SiteChange):
+class _Edit(SiteChange, kw_only=True):
+    based_on: Annotated[int, Meta(ge=1)]
+    message: _Message = ""
+
+
+class _FileEdit(_Edit):
     path: str
-    based_on: Annotated[int, Meta(ge=1)]
-    message: _Message = ""
 
 
-class _Edits(SiteChange):
-    based_on: Annotated[int, Meta(ge=1)]
-    message: _Message = ""
+class _Edits(_Edit):
     include_hidden: bool = False
     dry_run: bool = False
 
 
-async def deploy(call: Call) -> Document:
-    query, warnings = call.query(_Deploy), list[str]()
+async def deploy(call: Call, query: _Deploy) -> Document:
+    warnings = list[str]()
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
     async with spool(call) as (directory, wait_for_turn):
         if query.format == "zip":
@@ -136,8 +130,7 @@ async def deploy(call: Call) -> Document:
         plan, hidden = selection = await call.in_thread(
             lambda: select_files(prefix[:-1], files, warnings.append, include_hidden=query.include_hidden)
         )
-        warnings += await call.in_thread(lambda: site_checks.deploy_warnings(plan, prefix[:-1]))
-        await _check_again(call, prefix)
+        warnings += await _warnings(call, prefix, plan)
         if query.dry_run:
             return await review(call, prefix, selection) | {"warnings": warnings}
         hidden.report(warnings.append)
@@ -147,56 +140,48 @@ async def deploy(call: Call) -> Document:
         )  # fmt: skip
 
 
-async def edit_file(call: Call) -> Document:
-    query = call.query(_Edit)
+async def edit_file(call: Call, query: _FileEdit) -> Document:
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
     check_path(prefix[:-1], query.path)
-
-    def edit(site: Site) -> DeployResult:
-        # The caller has named this one file, so it is meant even if it is hidden.
-        return site.edit(
-            {query.path: local}, message=query.message, based_on=query.based_on, include_hidden=True,
-            **query.accepted,
-        )  # fmt: skip
-
     async with spool(call) as (directory, wait_for_turn):
         local = await receive_file(call.reader, directory)
         await wait_for_turn()
         plan = [PlannedFile(prefix[:-1] + query.path, local, local.stat().st_size)]
-        warnings = await call.in_thread(lambda: site_checks.deploy_warnings(plan, prefix[:-1]))
-        await _check_again(call, prefix)
-        return await _publish(call, prefix, warnings, edit)
+        # The caller has named this one file, so it is meant even if it is hidden.
+        return await _edit(
+            call, query, prefix, plan, await _warnings(call, prefix, plan), include_hidden=True
+        )
 
 
-async def edit_files(call: Call) -> Document:
+async def edit_files(call: Call, query: _Edits) -> Document:
     """Add, replace, rename and remove files of the active release, in one new release."""
-    query = call.query(_Edits)
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
-
-    def edit(site: Site) -> DeployResult:
-        return site.edit(
-            {file.name.removeprefix(site.prefix): file.path for file in plan}, remove=remove, rename=rename,
-            message=query.message, based_on=query.based_on, include_hidden=query.include_hidden,
-            **query.accepted,
-        )  # fmt: skip
-
     async with spool(call) as (directory, wait_for_turn):
         plan, remove, rename = await receive_edit(call.reader, prefix[:-1], directory)
         await wait_for_turn()
-        warnings = await call.in_thread(lambda: site_checks.deploy_warnings(plan, prefix[:-1]))
-        await _check_again(call, prefix)
-        names = [file.name for file in plan]
+        warnings, names = await _warnings(call, prefix, plan), [file.name for file in plan]
         await check_no_inner_site(call.client, prefix, names + [prefix[:-1] + it for it in rename.values()])
         if not query.dry_run:
-            return await _publish(call, prefix, warnings, edit)
+            return await _edit(
+                call, query, prefix, plan, warnings, remove=remove, rename=rename,
+                include_hidden=query.include_hidden,
+            )  # fmt: skip
         if remove or rename:
             raise BadRequest("`dry_run` applies only to `files`, not to `remove` or `rename`")
-        found = await review_upload(call, prefix, query.based_on, names)
-        return found | {"warnings": warnings}
+        files, _ = await call.on_site(prefix, lambda site: _active_files(site, query.based_on))
+        uploaded = {name.removeprefix(prefix[:-1]) for name in names}
+        return {"replaced": _sample([it.path for it in files if it.path in uploaded]), "warnings": warnings}
 
 
-async def remove_preview(call: Call) -> Document:
-    query = call.query(SiteRelease)
+async def _edit(
+    call: Call, query: _Edit, prefix: str, plan: list[PlannedFile], warnings: list[str], **options: Any
+) -> Document:
+    files = {it.name.removeprefix(prefix[:-1]): it.path for it in plan}
+    options |= {"message": query.message, "based_on": query.based_on, **query.accepted}
+    return await _publish(call, prefix, warnings, lambda site: site.edit(files, **options))
+
+
+async def remove_preview(call: Call, query: SiteRelease) -> Document:
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
     with Claim(call.services.sites.deploys, 0, owner_of(call.caller.principal)) as turn:
         await turn.wait_for(1, _TURN_WAIT_S)
@@ -221,9 +206,11 @@ async def spool(call: Call) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[
             await in_thread(SPOOL_OWNER, shutil.rmtree, directory)
 
 
-async def _check_again(call: Call, prefix: str) -> None:
-    """Raise HttpError if the key was revoked during a long upload."""
+async def _warnings(call: Call, prefix: str, plan: list[PlannedFile]) -> list[str]:
+    """Return the warnings about received files. Raises HttpError if the key was revoked during the upload."""
+    warnings = await call.in_thread(lambda: site_checks.deploy_warnings(plan, prefix[:-1]))
     (await call.services.authenticator.caller_of(call.request)).checked_site(prefix, Action.DEPLOY)
+    return warnings
 
 
 async def _publish(

@@ -24,7 +24,7 @@ from dws.web.console.api.buckets import folder_document, password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.deploys import spool
 from dws.web.console.api.serving import active_release, has_releases, is_deployed, public_url, why_unseen
-from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.parameters import Consenting, Parameters
 from dws.web.console.requests.responses import send_json
 from dws.web.console.requests.seen import file_fact, history_fact, read_contents, shown
 from dws.web.console.services.file_sources import Entry
@@ -39,20 +39,12 @@ class Folder(Parameters):
     path: str
 
 
-class Accepting(Parameters, kw_only=True):
-    """The parameters that accept the hazards of a change of stored files."""
-
-    allow_public: bool = False
-    allow_losses: bool = False
+class Accepting(Consenting, kw_only=True):
     allow_unseen: bool = True
-    allow_secret: tuple[str, ...] = ()
 
     def consent(self, target: str) -> Consent:
         """Return the consent to a change of a file or folder, in which secrets may have relative paths."""
-        return Consent.of(
-            self.allow_secret, allow_public=self.allow_public, allow_unseen=self.allow_unseen,
-            allow_losses=self.allow_losses,
-        ).within(target.rpartition("/")[0])  # fmt: skip
+        return Consent.of(**self.accepted, allow_unseen=self.allow_unseen).within(target.rpartition("/")[0])
 
 
 class FolderChange(Accepting):
@@ -74,9 +66,8 @@ class _Listing(Source):
     cursor: str = ""
 
 
-async def list_folder(call: Call) -> Document:
+async def list_folder(call: Call, query: _Listing) -> Document:
     """Return one page of a folder, or of a search below it."""
-    query = call.query(_Listing)
     path, text = query.path, query.contains.strip()
     if not path.endswith("/"):
         raise BadName(f"the folder {path[:80]!r} must end with a slash")
@@ -90,13 +81,13 @@ async def list_folder(call: Call) -> Document:
         page = await first_page(entries, search)
     active = await active_release(call.client, path)
     live = active if active and is_deployed(call.caller.config, path, active) else None
-    shows_live = live and (live.is_read_by(source) or not query.release)
-    folder = folder_document(call, path, *([live.fact] if live and shows_live else []))
+    edited = live if live and (live.is_read_by(source) or not query.release) else None
+    folder = folder_document(call, path, *([edited.fact] if edited else []))
     if query.release:
         folder |= {"may_write": False, "may_delete_files": False}
     return folder | {
         "is_deployed": live is not None,
-        "may_edit": bool(live and shows_live and call.caller.may(Action.DEPLOY, live.site)),
+        "may_edit": edited is not None and call.caller.may(Action.DEPLOY, edited.site),
         "deployed_site": active and active.site,
         "deployed_release": active and active.number,
         "has_releases": await has_releases(call.client, path),
@@ -106,18 +97,17 @@ async def list_folder(call: Call) -> Document:
     }
 
 
-async def folder_size(call: Call) -> Document:
+async def folder_size(call: Call, query: Folder) -> Document:
     """Count the files that `remove_folder` would remove."""
-    path = call.query(Folder).path
-    call.caller.check_folder(path)
-    found = await read_contents(call.client, path)
+    call.caller.check_folder(query.path)
+    found = await read_contents(call.client, query.path)
     sizes = {"files": found.files, "size_bytes": found.size_bytes, "has_more": False}
-    return folder_document(call, path, found.fact) | sizes
+    return folder_document(call, query.path, found.fact) | sizes
 
 
-async def remove_folder(call: Call) -> Document:
+async def remove_folder(call: Call, query: FolderChange) -> Document:
     """Remove the files below a folder, but not the releases of its sites."""
-    path = (query := call.query(FolderChange)).path
+    path = query.path
     call.caller.check_folder(path, Action.DELETE)
     call.caller.check(Action.LIST, path)
     found = await read_contents(call.client, path)
@@ -136,8 +126,8 @@ async def remove_folder(call: Call) -> Document:
     return {"removed": plan.removed}
 
 
-async def describe_file(call: Call) -> Document:
-    query, name = call.query(Source), call.request.path.removeprefix(FILES)
+async def describe_file(call: Call, query: Source) -> Document:
+    name = call.request.path.removeprefix(FILES)
     source = await call.services.sources.open(call.caller, name, query.site, query.release)
     [file] = await source.files([name])
     active = await active_release(call.client, name)
@@ -154,9 +144,9 @@ async def describe_file(call: Call) -> Document:
     }
 
 
-async def write_file(call: Call) -> None:
+async def write_file(call: Call, query: Accepting) -> None:
     """Store or remove a file as a PUT or DELETE at a gateway does, but after a review."""
-    query, name, config = call.query(Accepting), call.request.path.removeprefix(FILES), call.caller.config
+    name, config = call.request.path.removeprefix(FILES), call.caller.config
     call.request.bucket = known_bucket(config, name)
     call.caller.check_file(name, Action.WRITE if call.request.method == "PUT" else Action.DELETE)
 
@@ -170,9 +160,9 @@ async def write_file(call: Call) -> None:
     await call.services.uploads(await call.guarding_file(name)).handle(call.request, name, review)
 
 
-async def review_upload(call: Call) -> Document:
+async def review_upload(call: Call, query: FolderChange) -> Document:
     """Review the files of an upload together, given their first bytes, before they are sent one by one."""
-    path = (query := call.query(FolderChange)).path
+    path = query.path
     call.caller.check_folder(path, Action.WRITE)
     async with spool(call) as (directory, _):
         files = await receive_files(call.reader, path[:-1], directory)
@@ -204,8 +194,8 @@ class _Move(Accepting):
     across_buckets: bool = False
 
 
-async def move(call: Call) -> Document | None:
-    body, caller = await call.body(_Move), call.caller
+async def move(call: Call, body: _Move) -> Document | None:
+    caller = call.caller
 
     def check(old_name: str, new_name: str) -> None:
         for action, name in ((Action.READ, old_name), (Action.DELETE, old_name), (Action.WRITE, new_name)):

@@ -2,11 +2,10 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from functools import reduce
 from itertools import islice
 from typing import Annotated, Final
 
-import msgspec
-from blake3 import blake3
 from msgspec import Meta
 
 from dws.access.principal import Action
@@ -25,7 +24,7 @@ from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Accepting, FolderChange, file_document
 from dws.web.console.api.serving import why_unseen
 from dws.web.console.requests.parameters import Parameters, version_in
-from dws.web.console.requests.seen import file_fact, shown
+from dws.web.console.requests.seen import file_fact, fingerprint, shown
 
 UNDO_MAX_CHANGES: Final = 100_000
 _PAGE_ENTRIES: Final = 100
@@ -54,8 +53,7 @@ class _Undo(_Moment, kw_only=True):
     plan: str
 
 
-async def list_versions(call: Call) -> Document:
-    query = call.query(_Versions)
+async def list_versions(call: Call, query: _Versions) -> Document:
     call.caller.check_file(query.name)
     after = query.name if query.cursor else ""
     listing = await call.client.version_listing(
@@ -74,18 +72,15 @@ async def list_versions(call: Call) -> Document:
     }  # fmt: skip
 
 
-async def restore_version(call: Call) -> Document:
-    wanted = await call.body(_Version)
-    call.caller.check_file(wanted.name, Action.WRITE)
-    if not (version := version_in(wanted.version)):
+async def restore_version(call: Call, body: _Version) -> Document:
+    call.caller.check_file(body.name, Action.WRITE)
+    if not (version := version_in(body.version)):
         raise BadRequest("the version must not be empty")
-    call.caller.check_history(wanted.name)
-    call.caller.check_version(wanted.name, version)
-    await run_restore(
-        await call.guarding_file(wanted.name), wanted.name, version, wanted.consent(wanted.name)
-    )
-    reason = await why_unseen(call, wanted.name)
-    return {"name": wanted.name, "version": wanted.version, "warnings": [reason] if reason else []}
+    call.caller.check_history(body.name)
+    call.caller.check_version(body.name, version)
+    await run_restore(await call.guarding_file(body.name), body.name, version, body.consent(body.name))
+    reason = await why_unseen(call, body.name)
+    return {"name": body.name, "version": body.version, "warnings": [reason] if reason else []}
 
 
 async def _former_names(call: Call, versions: list[PageVersion]) -> list[Document]:
@@ -101,25 +96,23 @@ async def _former_names(call: Call, versions: list[PageVersion]) -> list[Documen
     return [{"name": name, "moved_at": at} for name, at in moves.items()]
 
 
-async def preview_undo(call: Call) -> Document:
-    query = call.query(_Moment)
+async def preview_undo(call: Call, query: _Moment) -> Document:
     return _undo_document(await _plan(call, query))
 
 
-async def undo(call: Call) -> Document:
-    wanted = await call.body(_Undo)
-    call.caller.check_folder(wanted.path, Action.WRITE)
-    changes = (await _plan(call, wanted)).changes
+async def undo(call: Call, body: _Undo) -> Document:
+    call.caller.check_folder(body.path, Action.WRITE)
+    changes = (await _plan(call, body)).changes
     # An undo also brings back releases, which a write grant alone must not change.
     for site in _sites_in(changes):
         call.caller.checked_site(site, Action.DEPLOY)
     for change in changes:
         call.caller.check(Action.WRITE if change.version else Action.DELETE, change.name)
-    if _digest_of(changes) != wanted.plan:
-        raise Conflict(f"files in {wanted.path} have changed since the preview; nothing was restored")
+    if reduce(fingerprint, changes, "empty") != body.plan:
+        raise Conflict(f"files in {body.path} have changed since the preview; nothing was restored")
     result = await run_undo(
-        call.client, wanted.path, wanted.to, by=call.caller.author, expected=changes,
-        max_changes=UNDO_MAX_CHANGES, consent=wanted.consent(wanted.path),
+        call.client, body.path, body.to, by=call.caller.author, expected=changes,
+        max_changes=UNDO_MAX_CHANGES, consent=body.consent(body.path),
     )  # fmt: skip
     return _undo_document(result)
 
@@ -151,7 +144,7 @@ def _undo_document(result: UndoReport) -> Document:
         return (change for change in result.changes if kind_of(change.name) is not Kind.RELEASE)
 
     return {
-        "plan": _digest_of(result.changes),
+        "plan": reduce(fingerprint, result.changes, "empty"),
         "counts": Counter(change.kind.value for change in files()),
         "changes": [
             {"name": it.name, "action": it.kind.value, "size_bytes": it.size_bytes}
@@ -167,11 +160,3 @@ def _undo_document(result: UndoReport) -> Document:
 
 def _sites_in(changes: Iterable[UndoChange]) -> list[str]:
     return sorted({f"{site_of(it.name)}/" for it in changes if kind_of(it.name) is Kind.RELEASE})
-
-
-def _digest_of(changes: Iterable[UndoChange]) -> str:
-    hasher = blake3()
-    for change in changes:
-        hasher.update(msgspec.msgpack.encode(change))
-    digest: str = hasher.hexdigest(16)
-    return digest

@@ -43,38 +43,38 @@ class _Id(Parameters):
     id: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")]
 
 
-async def create_link(call: Call) -> Document:
+async def create_link(call: Call, body: _NewLink) -> Document:
     """Return a link to a file, or to a folder as a zip file. An unlisted one works without a write."""
-    new, principal, links = await call.body(_NewLink), call.caller.principal, call.services.links
-    is_folder = new.name.endswith("/")
-    if new.version and (is_folder or new.release):
+    principal, links = call.caller.principal, call.services.links
+    is_folder = body.name.endswith("/")
+    if body.version and (is_folder or body.release):
         raise BadRequest("`version` applies only to a stored file, not to a folder or a release")
-    if new.inline if is_folder else new.only:
+    if body.inline if is_folder else body.only:
         raise BadRequest("`inline` applies only to a file, and `only` to a folder")
     # A user's own download of a folder must work while its files change. That link therefore gives the
     # current files, and expires quickly.
-    is_brief = is_folder and not (new.listed or new.release)
-    max_s = _SHARED_MAX_S if new.listed else _UNLISTED_FOLDER_MAX_S if is_brief else _UNLISTED_MAX_S
+    is_brief = is_folder and not (body.listed or body.release)
+    max_s = _SHARED_MAX_S if body.listed else _UNLISTED_FOLDER_MAX_S if is_brief else _UNLISTED_MAX_S
     link = Link(
-        key=principal.key.id if principal.key else "", version=version_in(new.version), site=new.site,
-        release=new.release, inline=new.inline, only=pack_selection(new.only) if new.only else "",
-        expires=ceil(min(time.time() + min(new.valid_s, max_s), principal.expires_at)),
-        id=links.id_prefix(new.name) + secrets.token_hex(8) if new.listed else "",
+        key=principal.key.id if principal.key else "", version=version_in(body.version), site=body.site,
+        release=body.release, inline=body.inline, only=pack_selection(body.only) if body.only else "",
+        expires=ceil(min(time.time() + min(body.valid_s, max_s), principal.expires_at)),
+        id=links.id_prefix(body.name) + secrets.token_hex(8) if body.listed else "",
     )  # fmt: skip
-    pinned = await call.services.downloads.pinned(Download(new.name, link, call.caller))
+    pinned = await call.services.downloads.pinned(Download(body.name, link, call.caller))
     link = link if is_brief else pinned
-    if not (is_folder or new.release):
-        await call.guarding_file(new.name)
-    if new.listed:
-        await _make_room(call, new.name)
-        await links.store(new.name, link)
-    url = links.url_for(Download(new.name, link, call.caller))
+    if not (is_folder or body.release):
+        await call.guarding_file(body.name)
+    if body.listed:
+        await _make_room(call, body.name)
+        await links.store(body.name, link)
+    url = links.url_for(Download(body.name, link, call.caller))
     return {"url": url, "expires_at": link.expires, "id": link.id or None}
 
 
-async def list_links(call: Call) -> Document:
+async def list_links(call: Call, query: _Listing) -> Document:
     """Return the share links to a file, or in a folder, that the caller may withdraw."""
-    query, caller, links = call.query(_Listing), call.caller, call.services.links
+    caller, links = call.caller, call.services.links
     folders = caller.folders(Action.READ, Action.DEPLOY) if query.path == ROOT else [query.path]
     found: list[Document] = []
     for prefix in [""] if ROOT in folders else sorted(set(map(links.id_prefix, folders))):
@@ -93,8 +93,8 @@ async def list_links(call: Call) -> Document:
     return {"links": found, "cursor": None}
 
 
-async def withdraw_link(call: Call) -> Document:
-    async for name, link, record in call.services.links.stored(call.query(_Id).id):
+async def withdraw_link(call: Call, query: _Id) -> Document:
+    async for name, link, record in call.services.links.stored(query.id):
         if _may_withdraw(call.caller, name, link):
             await call.client.remove([record.name])
             return {"id": link.id, "name": name}

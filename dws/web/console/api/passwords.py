@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from dws.access.principal import Action
 from dws.errors import BadName
+from dws.tenancy.config import PasswordSetting
 from dws.tenancy.passwords import (
     PasswordInfo,
     checked_prefix,
@@ -20,28 +21,23 @@ from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder
 from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.parameters import Consenting
 from dws.web.console.requests.seen import Fact, settings_fact, shown
 
 
-class _User(Folder, kw_only=True):
+class _User(Consenting):
+    path: str
     user: str
     previews: bool = False
 
 
-class _Removal(_User):
-    allow_public: bool = False
-    allow_losses: bool = False
-    allow_secret: tuple[str, ...] = ()
-
-
-class _NewPassword(_Removal, kw_only=True):
+class _NewPassword(_User, kw_only=True):
     password: str
-    allow_losses: bool = False
 
 
-async def list_passwords(call: Call) -> Document:
+async def list_passwords(call: Call, query: Folder) -> Document:
     """Return the passwords of a folder, and of the folders within and around it."""
-    path, caller = call.query(Folder).path, call.caller
+    path, caller = query.path, call.caller
     if _is_address(caller, path):
         path = shown_prefix(resolved_prefix(caller.config, path))
     if not (is_domain := _is_address(caller, path)):
@@ -65,34 +61,29 @@ async def list_passwords(call: Call) -> Document:
     return {"passwords": found, "may_change": may_change, "folder": folder} | seen
 
 
-async def set_password(call: Call) -> Document:
-    new, by = await call.body(_NewPassword), call.caller.author
-    _check_change(call.caller, new.path)
+async def set_password(call: Call, body: _NewPassword) -> Document:
+    _check_change(call.caller, body.path)
     # The check for typos would name folders that the caller may not see.
-    allow_public = new.allow_public or not call.caller.may(Action.ADMINISTER)
-    prefix = resolved_prefix(call.caller.config, new.path)
-    client = call.guarding(_fact(call.caller, prefix, SitePassword(prefix, new.user, new.previews)))
+    allow_public = body.allow_public or not call.caller.may(Action.ADMINISTER)
+    prefix = resolved_prefix(call.caller.config, body.path)
+    client = call.guarding(_fact(call.caller, prefix, SitePassword(prefix, body.user, body.previews)))
     info = await client.set_password(
-        new.path, new.user, new.password, previews=new.previews, by=by, allow_public=allow_public,
-        allow_losses=new.allow_losses,
+        body.path, body.user, body.password, previews=body.previews, by=call.caller.author,
+        allow_public=allow_public, allow_losses=body.allow_losses,
     )  # fmt: skip
     return _document(info)
 
 
-async def remove_password(call: Call) -> Document:
-    old, by = call.query(_Removal), call.caller.author
-    _check_change(call.caller, old.path)
-    prefix = resolved_prefix(call.caller.config, old.path, is_removal=True)
+async def remove_password(call: Call, query: _User) -> Document:
+    caller, user = call.caller, checked_user(query.user)
+    _check_change(caller, query.path)
+    prefix = resolved_prefix(caller.config, query.path, is_removal=True)
+    setting = caller.config.passwords.get((prefix, query.previews), PasswordSetting(prefix))
     # Without a witness, two removals could each rely on the other's user, and end the protection together.
-    setting = call.caller.config.passwords.get((prefix, old.previews))
-    others = (
-        (page_of(it) for it in setting.users.values() if it.user != checked_user(old.user)) if setting else ()
+    witness = next((page_of(it) for it in setting.users.values() if it.user != user), "")
+    [info] = await call.guarding(replace(_fact(caller, prefix), witness=witness)).remove_password(
+        query.path, user, previews=query.previews, by=caller.author, **query.accepted
     )
-    client = call.guarding(replace(_fact(call.caller, prefix), witness=min(others, default="")))
-    [info] = await client.remove_password(
-        old.path, old.user, previews=old.previews, by=by, allow_public=old.allow_public,
-        allow_secret=old.allow_secret, allow_losses=old.allow_losses,
-    )  # fmt: skip
     return _document(info)
 
 

@@ -1,12 +1,8 @@
 """The API for proxies. It is for admins, because an upstream can be any address that a gateway reaches."""
 
+from typing import Any
 from urllib.parse import quote
 
-from msgspec import field
-from msgspec.structs import asdict
-
-from dws.access.principal import Action
-from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.passwords import password_prefix, shown_prefix
 from dws.tenancy.proxies import checked_name
@@ -27,22 +23,28 @@ class _Removal(_Name):
 
 
 class _Options(_Name):
-    on: tuple[str, ...] = ()
-    request_headers: dict[str, str | None] = field(default_factory=dict)
-    response_headers: dict[str, str | None] = field(default_factory=dict)
+    """An option that is None keeps its current value, or gets its default in a new proxy."""
+
+    on: tuple[str, ...] | None = None
+    request_headers: dict[str, str | None] | None = None
+    response_headers: dict[str, str | None] | None = None
+    health_path: str | None = None
+    health_body: str | None = None
+    timeout_s: float | None = None
+    strip_prefix: bool | None = None
+    compress: bool | None = None
+    body_max_bytes: int | None = None
+    verify_tls: bool | None = None
+    tls_name: str | None = None
+    error_page: str | None = None
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        return self.given | ({} if self.error_page is None else {"error_page": self.error_page.encode()})
 
 
 class _NewProxy(_Options, kw_only=True):
     upstreams: tuple[str, ...]
-    health_path: str = ""
-    health_body: str = ""
-    timeout_s: float = PROXY_TIMEOUT_S
-    strip_prefix: bool = False
-    compress: bool = True
-    body_max_bytes: int = 0
-    verify_tls: bool = True
-    tls_name: str = ""
-    error_page: str = ""
     allow_public: bool = False
 
 
@@ -50,21 +52,10 @@ class _Change(_Options):
     upstreams: tuple[str, ...] | None = None
     add: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
-    health_path: str | None = None
-    health_body: str | None = None
-    timeout_s: float | None = None
-    strip_prefix: bool | None = None
-    compress: bool | None = None
-    body_max_bytes: int | None = None
     forget_headers: tuple[str, ...] = ()
-    verify_tls: bool | None = None
-    tls_name: str | None = None
-    error_page: str | None = None
 
 
 async def list_proxies(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    call.query(Parameters)
     infos, domains = await call.client.proxies(), {it.host: it for it in await call.client.domains()}
     certificates = {it.host: it for it in await call.client.certificates()}
     proxies = [
@@ -76,28 +67,18 @@ async def list_proxies(call: Call) -> Document:
     return {"proxies": proxies, "hosts": sorted(hosts)}
 
 
-async def add_proxy(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    new = await call.body(_NewProxy)
-    options = asdict(new)
-    options["error_page"] = new.error_page.encode()
-    return _outcome(await call.client.add_proxy(**options, by=call.caller.author))
+async def add_proxy(call: Call, body: _NewProxy) -> Document:
+    return _outcome(await call.client.add_proxy(**body.arguments, by=call.caller.author))
 
 
-async def set_proxy(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    change = await call.body(_Change)
-    options = asdict(change)
-    options["error_page"] = None if change.error_page is None else change.error_page.encode()
-    client = call.guarding(_fact(call, *checked_name(change.name)))
-    return _outcome(await client.set_proxy(**options, by=call.caller.author))
+async def set_proxy(call: Call, body: _Change) -> Document:
+    client = call.guarding(_fact(call, *checked_name(body.name)))
+    return _outcome(await client.set_proxy(**body.arguments, by=call.caller.author))
 
 
-async def remove_proxy(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    old = call.query(_Removal)
-    client = call.guarding(_fact(call, *checked_name(old.name)))
-    return {"name": (await client.remove_proxy(**asdict(old), by=call.caller.author)).name}
+async def remove_proxy(call: Call, query: _Removal) -> Document:
+    client = call.guarding(_fact(call, *checked_name(query.name)))
+    return {"name": (await client.remove_proxy(**query.given, by=call.caller.author)).name}
 
 
 def _fact(call: Call, host: str, path: str) -> Fact:

@@ -29,21 +29,19 @@ class _ConfirmedSite(_Site):
     plan: str
 
 
-async def preview_bucket(call: Call) -> Document:
-    return await _preview(call, _bucket_target(call, call.query(_Bucket).name))
+async def preview_bucket(call: Call, query: _Bucket) -> Document:
+    return await _preview(call, _bucket_target(call, query.name))
 
 
-async def remove_bucket(call: Call) -> Document:
-    query = call.query(_ConfirmedBucket)
+async def remove_bucket(call: Call, query: _ConfirmedBucket) -> Document:
     return await _remove(call, _bucket_target(call, query.name), query.plan)
 
 
-async def preview_site(call: Call) -> Document:
-    return await _preview(call, Target.of_site(call.query(_Site).site))
+async def preview_site(call: Call, query: _Site) -> Document:
+    return await _preview(call, Target.of_site(query.site))
 
 
-async def remove_site(call: Call) -> Document:
-    query = call.query(_ConfirmedSite)
+async def remove_site(call: Call, query: _ConfirmedSite) -> Document:
     return await _remove(call, Target.of_site(query.site), query.plan)
 
 

@@ -1,7 +1,11 @@
 """The routes of the API. A test sends each of them with the key of a customer who must be refused."""
 
+from collections.abc import Awaitable, Callable
 from typing import Final
 
+from msgspec import Struct
+
+from dws.access.principal import Action
 from dws.web.console.api import (
     access,
     buckets,
@@ -16,11 +20,41 @@ from dws.web.console.api import (
     removals,
     sites,
 )
-from dws.web.console.api.call import Handler
+from dws.web.console.api.call import Call, Document
+from dws.web.console.requests.parameters import Parameters, body_of, query_of
 from dws.web.server.headers import HttpError
 
-#: A path that ends with a slash is followed by a file's name.
+#: Takes the `Call`, and may take `query` or `body`, whose annotation is the type of the request's parameters.
+#: Returns the JSON document to send, or None if it has sent a response itself.
+Handler = Callable[..., Awaitable[Document | Struct | None]]
+
+_ADMIN_ROUTES: Final[dict[str, dict[str, Handler]]] = {
+    "/api/domain-files": {"GET": sites.count_domain_files},
+    "/api/domains": {"GET": sites.list_domains, "POST": sites.add_domain, "DELETE": sites.remove_domain},
+    "/api/certificate-retries": {"POST": sites.retry_certificate},
+    "/api/proxies": {
+        "GET": proxies.list_proxies,
+        "POST": proxies.add_proxy,
+        "PATCH": proxies.set_proxy,
+        "DELETE": proxies.remove_proxy,
+    },
+    "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
+    "/api/key-changes": {"GET": access.key_changes},
+    "/api/audit": {"GET": access.audit_log},
+    "/api/alerts": {
+        "GET": cluster.list_receivers,
+        "POST": cluster.add_receiver,
+        "DELETE": cluster.remove_receiver,
+    },
+    "/api/alert-tests": {"POST": cluster.send_test_alert},
+    "/api/contents": {"GET": cluster.contents},
+    "/api/backup": {"GET": cluster.backup},
+    "/api/doctor": {"GET": cluster.doctor},
+    "/api/events": {"GET": cluster.events},
+}
+#: The other handlers check the caller's grants. A path that ends with a slash is followed by a file's name.
 ROUTES: Final[dict[str, dict[str, Handler]]] = {
+    **_ADMIN_ROUTES,
     "/api/session": {"GET": access.session},
     "/api/buckets": {
         "GET": buckets.list_buckets,
@@ -59,42 +93,28 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
         "POST": passwords.set_password,
         "DELETE": passwords.remove_password,
     },
-    "/api/domain-files": {"GET": sites.count_domain_files},
-    "/api/domains": {"GET": sites.list_domains, "POST": sites.add_domain, "DELETE": sites.remove_domain},
-    "/api/certificate-retries": {"POST": sites.retry_certificate},
-    "/api/proxies": {
-        "GET": proxies.list_proxies,
-        "POST": proxies.add_proxy,
-        "PATCH": proxies.set_proxy,
-        "DELETE": proxies.remove_proxy,
-    },
-    "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
-    "/api/key-changes": {"GET": access.key_changes},
-    "/api/audit": {"GET": access.audit_log},
     "/api/logs": {"GET": cluster.list_log_entries},
-    "/api/alerts": {
-        "GET": cluster.list_receivers,
-        "POST": cluster.add_receiver,
-        "DELETE": cluster.remove_receiver,
-    },
-    "/api/alert-tests": {"POST": cluster.send_test_alert},
-    "/api/contents": {"GET": cluster.contents},
-    "/api/backup": {"GET": cluster.backup},
-    "/api/doctor": {"GET": cluster.doctor},
     "/api/hosts-behind": {"GET": cluster.hosts_behind},
-    "/api/events": {"GET": cluster.events},
 }
 
 
-def handler_for(method: str, path: str) -> Handler:
-    """Raises HttpError if there is none."""
-    handlers = ROUTES.get(_route_of(path))
+async def dispatch(call: Call) -> Document | Struct | None:
+    """Decode a request's parameters, and return the result of its handler. Raises HttpError or DwsError."""
+    method, route = call.request.method, _route_of(call.request.path)
+    handlers = ROUTES.get(route)
     if handlers is None:
         raise HttpError(404, "there is no such route in the console's API")
     if method not in handlers:
         allowed = ", ".join(handlers)
         raise HttpError(405, f"this route accepts only {allowed}", (("allow", allowed),))
-    return handlers[method]
+    if route in _ADMIN_ROUTES:
+        call.caller.check(Action.ADMINISTER)
+    handler, kinds = handlers[method], handlers[method].__annotations__
+    # Without `query`, every parameter in the URL is unknown, and so an error.
+    query = query_of(call.request, kinds.get("query", Parameters))
+    if "body" in kinds:
+        return await handler(call, await body_of(call.reader, kinds["body"]))
+    return await (handler(call, query) if "query" in kinds else handler(call))
 
 
 def operation_name(method: str, path: str) -> str:

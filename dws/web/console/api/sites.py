@@ -2,7 +2,7 @@
 
 import time
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote, urlsplit
 
 from dws.access.principal import Action
@@ -12,7 +12,6 @@ from dws.deploy.domains import url_on_domain
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.site import Activation, ReleaseInfo, Site
 from dws.errors import BadRequest
-from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, ALLOW_SECRET
 from dws.primitives.plurals import counted
 from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
@@ -36,7 +35,7 @@ from dws.web.console.api.buckets import password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.caller import Caller
-from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.parameters import Consenting, Parameters
 from dws.web.console.requests.seen import Fact, live_fact, release_fact, settings_fact, shown
 
 _LISTED_CHANGES: Final = 500
@@ -51,17 +50,8 @@ class SiteRelease(SiteName):
     release: int
 
 
-class SiteChange(SiteName, kw_only=True):
-    """The parameters of a request that may activate a release."""
-
-    allow_public: bool = False
-    allow_losses: bool = False
-    allow_secret: tuple[str, ...] = ()
-
-    @property
-    def accepted(self) -> dict[str, Any]:
-        """The arguments for `Site`."""
-        return {name: getattr(self, name) for name in (ALLOW_PUBLIC, ALLOW_LOSSES, ALLOW_SECRET)}
+class SiteChange(Consenting):
+    site: str
 
 
 class _Activation(SiteChange):
@@ -73,10 +63,8 @@ class _NewDomain(SiteName):
     host: str
 
 
-class _AcceptedDomain(_NewDomain):
-    allow_public: bool = False
-    allow_secret: tuple[str, ...] = ()
-    allow_losses: bool = False
+class _AcceptedDomain(SiteChange):
+    host: str
     move: bool = False
 
 
@@ -89,7 +77,6 @@ class _RemovedHost(_Host):
 
 
 async def list_sites(call: Call) -> Document:
-    call.query(Parameters)
     caller = call.caller
     found: list[SiteInfo] = []
     warnings: list[str] = []
@@ -120,8 +107,8 @@ async def list_sites(call: Call) -> Document:
     return {"sites": sites, "warnings": warnings}
 
 
-async def describe_site(call: Call) -> Document:
-    prefix = call.caller.checked_site(call.query(SiteName).site)
+async def describe_site(call: Call, query: SiteName) -> Document:
+    prefix = call.caller.checked_site(query.site)
     (releases, domains), _ = await call.on_site(prefix, lambda site: (site.releases(), site.domains()))
     certificates = {it.host: it for it in await call.client.certificates()} if domains else {}
     redirects = redirecting_to(redirects_of(call.caller.config), prefix, [it.host for it in domains])
@@ -150,17 +137,16 @@ def live_among(site: str, releases: list[ReleaseInfo]) -> Fact:
     )
 
 
-async def activate_release(call: Call) -> Document:
+async def activate_release(call: Call, body: _Activation) -> Document:
     """Roll back to an earlier release, or publish a preview."""
-    wanted = await call.body(_Activation)
-    prefix = call.caller.checked_site(wanted.site, Action.DEPLOY)
+    prefix = call.caller.checked_site(body.site, Action.DEPLOY)
 
     def activate(site: Site) -> Activation:
-        if site.state().kept_release(wanted.release).shown_at:
-            return site.rollback(wanted.release, keep_passwords=not wanted.old_passwords, **wanted.accepted)
-        if wanted.old_passwords:
+        if site.state().kept_release(body.release).shown_at:
+            return site.rollback(body.release, keep_passwords=not body.old_passwords, **body.accepted)
+        if body.old_passwords:
             raise BadRequest("`old_passwords` applies only to a rollback, not to a preview")
-        return site.release(wanted.release, **wanted.accepted)
+        return site.release(body.release, **body.accepted)
 
     (change, releases), notices = await call.on_site(prefix, lambda it: (activate(it), it.releases()))
     made = [it for it in releases if it.number == change.shown]
@@ -168,22 +154,21 @@ async def activate_release(call: Call) -> Document:
     return document | {"warnings": notices} | shown(live_among(prefix, made))
 
 
-async def withdraw_files(call: Call) -> Document:
+async def withdraw_files(call: Call, query: SiteName) -> Document:
     """Stop serving the files of a site's replaced releases."""
-    prefix = call.caller.checked_site(call.query(SiteName).site, Action.DEPLOY)
+    prefix = call.caller.checked_site(query.site, Action.DEPLOY)
     change, notices = await call.on_site(prefix, Site.withdraw)
     return {"release": change.shown, "warnings": notices}
 
 
-async def list_changes(call: Call) -> Document:
+async def list_changes(call: Call, query: SiteRelease) -> Document:
     """Compare a release with the one that it replaced, or a preview with the active release."""
-    query = call.query(SiteRelease)
     prefix = call.caller.checked_site(query.site)
     return (await call.on_site(prefix, lambda site: _changes(call.caller, site, query.release)))[0]
 
 
-async def traffic(call: Call) -> Document:
-    prefix = call.caller.checked_site(call.query(SiteName).site)
+async def traffic(call: Call, query: SiteName) -> Document:
+    prefix = call.caller.checked_site(query.site)
     found = await call.client.site_traffic(prefix)
     warnings = found.warnings
     if warnings and not call.caller.may(Action.ADMINISTER):
@@ -191,11 +176,9 @@ async def traffic(call: Call) -> Document:
     return {"interval_s": INTERVAL_S, "intervals": found.intervals, "days": found.days, "warnings": warnings}
 
 
-async def count_domain_files(call: Call) -> Document:
+async def count_domain_files(call: Call, query: _NewDomain) -> Document:
     """Count the existing files that a new domain would publish."""
-    call.caller.check(Action.ADMINISTER)
-    new = call.query(_NewDomain)
-    domain = await call.client.check_domain(new.host, to=new.site)
+    domain = await call.client.check_domain(query.host, to=query.site)
     found = await files_published_by(call.client, await call.client.internal.config(), domain)
     hazards, is_complete = await domain_hazards(call.client, domain), not found.served.unlisted
     count = counted(len(found.private or found.files), "private file" if found.private else "existing file")
@@ -207,8 +190,6 @@ async def count_domain_files(call: Call) -> Document:
 
 
 async def list_domains(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    call.query(Parameters)
     domains = [
         {
             "host": unicode_host(host), "target": it.target, "aliases": list(map(unicode_host, it.aliases)),
@@ -220,22 +201,19 @@ async def list_domains(call: Call) -> Document:
     return {"domains": domains}
 
 
-async def add_domain(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    new, by = await call.body(_AcceptedDomain), call.caller.author
-    client = call.guarding(_domain_fact(call, checked_host(new.host))) if new.move else call.client
-    move = partial(client.set_domain, allow_losses=new.allow_losses)
-    added = await (move if new.move else client.add_domain)(
-        new.host, to=new.site, by=by, allow_public=new.allow_public, allow_secret=new.allow_secret
-    )
+async def add_domain(call: Call, body: _AcceptedDomain) -> Document:
+    client = call.guarding(_domain_fact(call, checked_host(body.host))) if body.move else call.client
+    move = partial(client.set_domain, allow_losses=body.allow_losses)
+    added = await (move if body.move else client.add_domain)(
+        body.host, to=body.site, by=call.caller.author, allow_public=body.allow_public,
+        allow_secret=body.allow_secret,
+    )  # fmt: skip
     return {"host": added.host}
 
 
-async def remove_domain(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    old, by = call.query(_RemovedHost), call.caller.author
-    client = call.guarding(_domain_fact(call, checked_host(old.host)))
-    return {"host": (await client.remove_domain(old.host, by=by, allow_public=old.allow_public)).host}
+async def remove_domain(call: Call, query: _RemovedHost) -> Document:
+    client, by = call.guarding(_domain_fact(call, checked_host(query.host))), call.caller.author
+    return {"host": (await client.remove_domain(query.host, by=by, allow_public=query.allow_public)).host}
 
 
 def _domain_fact(call: Call, host: str) -> Fact:
@@ -243,9 +221,8 @@ def _domain_fact(call: Call, host: str) -> Fact:
     return settings_fact(call.caller.config, f"the settings of {unicode_host(host)}", map(page_of, records))
 
 
-async def retry_certificate(call: Call) -> Document:
-    call.caller.check(Action.ADMINISTER)
-    host = checked_host((await call.body(_Host)).host)
+async def retry_certificate(call: Call, body: _Host) -> Document:
+    host = checked_host(body.host)
     await call.client.retry_certificate(host)
     return {"host": host}
 

@@ -1,6 +1,6 @@
 """Decodes the query or the JSON body of a request into a typed structure."""
 
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -19,6 +19,23 @@ _Struct = TypeVar("_Struct", bound=Struct)
 
 class Parameters(Struct, forbid_unknown_fields=True):
     """The base class of an API request's parameters. A misspelled one is an error."""
+
+    @property
+    def given(self) -> dict[str, Any]:
+        return {name: value for name, value in msgspec.structs.asdict(self).items() if value is not None}
+
+
+class Consenting(Parameters, kw_only=True):
+    """The parameters that accept the hazards of a change."""
+
+    allow_public: bool = False
+    allow_losses: bool = False
+    allow_secret: tuple[str, ...] = ()
+
+    @property
+    def accepted(self) -> dict[str, Any]:
+        """The same parameters as arguments for the client."""
+        return {name: getattr(self, name) for name in Consenting.__struct_fields__}
 
 
 def query_of(request: Exchange, kind: type[_Struct]) -> _Struct:

@@ -8,7 +8,7 @@ temporary files are numbered: a path from the request never becomes a path on th
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
 from msgspec import Meta, field
 
@@ -43,22 +43,19 @@ class _EditList(Parameters):
     rename: Annotated[dict[str, str], Meta(max_length=DEPLOY_MAX_FILES)] = field(default_factory=dict)
 
 
-class Edit(NamedTuple):
-    """The new files for a release, and the paths to remove and to rename in it."""
-
-    plan: list[PlannedFile]
-    remove: list[str]
-    rename: dict[str, str]
-
-
-async def receive_edit(reader: BodyReader, site: str, directory: Path) -> Edit:
-    """Write the files in a request body to `directory`, and return them with the body's other changes."""
+async def receive_edit(
+    reader: BodyReader, site: str, directory: Path
+) -> tuple[list[PlannedFile], list[str], dict[str, str]]:
+    """Write the files in a request body to `directory`, and return them with its removals and renames."""
     line, rest = await _first_line(reader)
     listed = decoded(line, _EditList)
     for target in listed.rename.values():
         check_path(site, target.removesuffix("/"))
-    plan = await _write_files(reader, rest, _plan(listed.files, site, directory))
-    return Edit(plan, listed.remove, listed.rename)
+    return (
+        await _write_files(reader, rest, _plan(listed.files, site, directory)),
+        listed.remove,
+        listed.rename,
+    )
 
 
 async def receive_files(reader: BodyReader, site: str, directory: Path) -> list[PlannedFile]:
