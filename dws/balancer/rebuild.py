@@ -9,10 +9,10 @@ Those versions may include removed pages and failed writes, so all folders start
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import count
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,15 +22,16 @@ from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, Event, ServerAsked, Tick, Unanswered
 from dws.balancer.history.rebuilding import disables_rules, rebuilt_pages
 from dws.balancer.recovery.closure import CLOSED, stamp_of, unconfirmed_text
-from dws.balancer.recovery.found_versions import FoundVersions, MemorySorter, RowSorter
+from dws.catalog.layout import number_key
 from dws.catalog.rebuild_state import DECISION_STEP
+from dws.catalog.tables import Row
 from dws.catalog.tenants import Settings
 from dws.errors import TryAgain, WrongCluster
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log, Purpose
 from dws.protocol.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP, TIME_MAX
-from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage
-from dws.protocol.names import make_version
+from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage, Record, decode_record, encode
+from dws.protocol.names import MASK_64, make_version
 from dws.protocol.places import full_place
 from dws.stores.interface import CatalogEntry, KnownServer, RebuildState
 from dws.tenancy.records import ROOT, protects_pages
@@ -53,6 +54,52 @@ _RULES_DISABLED: Final = (
     " bring back removed tags and deleted versions: check the objects, then enable the rules with an S3"
     " client. `dws bucket show` lists them"
 )
+_COPIES_MAX: Final = 255
+
+
+class RowSorter(Protocol):
+    """Collects rows in any order, and iterates over them in the order of their keys."""
+
+    def extend(self, rows: Iterable[Row], /) -> None: ...
+
+    def __iter__(self) -> Iterator[Row]: ...
+
+
+class MemorySorter(list[Row]):
+    def __iter__(self) -> Iterator[Row]:
+        self.sort()
+        return super().__iter__()
+
+
+class FoundVersions:
+    """Records from numbered readings of page lists. Only at the end is it known which ones are complete."""
+
+    def __init__(self, sorter: RowSorter) -> None:
+        self._sorter = sorter
+        self.count = 0
+
+    def add(self, reading: int, records: list[Record]) -> None:
+        self.count += len(records)
+        self._sorter.extend((_key(record) + number_key(reading), encode(record)) for record in records)
+
+    def versions(self, readings: Container[int]) -> Iterator[tuple[Record, bool]]:
+        """Yield each version in these readings once, and whether it is the highest version of its page."""
+        last = ("", 0)
+        for key, raw in self._sorter:
+            if int.from_bytes(key[-8:]) in readings:
+                record = decode_record(raw)
+                if (record.name, record.version) != last:
+                    yield record, record.name != last[0]
+                last = record.name, record.version
+
+
+def _key(record: Record) -> bytes:
+    # A server of an earlier release records no `copies`, so a record that has the value comes first.
+    return b"%b\0%b%c" % (
+        record.name.encode(),
+        number_key(MASK_64 - record.version),
+        _COPIES_MAX - record.copies,
+    )
 
 
 class _Position(Struct):

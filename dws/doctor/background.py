@@ -75,7 +75,7 @@ class Examiner:
     def diagnose(self) -> tuple[Diagnosis, ClusterStatus]:
         """Return the findings and the status, by default within 15 s. Raises DwsError.
 
-        Findings about buckets and sites may be those of an earlier run; see `scans.py`.
+        Findings about buckets and sites may be those of an earlier run; see `Scans`.
         """
         self._connection.load_keys()  # they may have been rotated
         return self._checks.run()

@@ -1,19 +1,24 @@
 """Observes a cluster from this host, and applies all rules to the observations."""
 
+import http.client
+import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from math import inf
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
+from dws.auth.key_mismatch import refusal
 from dws.doctor.alerts.control import list_receivers
 from dws.doctor.app_survey import check_reservations, hidden_pages
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.connection import Connection
 from dws.doctor.host_survey import HostSurvey, survey_hosts
-from dws.doctor.probes import clock_skew_s, probe_servers
-from dws.doctor.release_survey import CHECK_MAX_S
+from dws.doctor.release_survey import CHECK_MAX_S, check_releases, recheck_releases
 from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.alerts import receiver_findings
 from dws.doctor.rules.cluster import examine, is_steady
@@ -22,13 +27,15 @@ from dws.doctor.rules.hosts import adapted_to_hosts
 from dws.doctor.rules.proxies import proxy_findings
 from dws.doctor.rules.refusals import refusals_query, refused_key_findings
 from dws.doctor.rules.tenancy import certificate_findings, refused_visitor_findings
-from dws.doctor.scans import Scans
-from dws.doctor.surveys import Survey
-from dws.doctor.tenancy_survey import closed_folders
+from dws.doctor.site_checks import check_cluster, cluster_sites
+from dws.doctor.surveys import CpuBudget, Scan, Survey
+from dws.doctor.tenancy_survey import check_tenancy, closed_folders
+from dws.errors import DwsError
 from dws.host.logs.reader import read_logs
 from dws.host.overview.listing import listing_of
 from dws.logs.reading import LogRequest
-from dws.protocol.messages import ClusterStatus
+from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus
+from dws.protocol.urls import LIVE
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
@@ -39,6 +46,136 @@ from dws.tenancy.records.domains import RULE_PARTS
 _BETWEEN_S: Final = 1.5
 
 _LOGS_TIMEOUT_S: Final = 2.0
+_SCAN_TIMEOUT_S: Final = 2.0
+#: Shares of one core. Three small ones and that of the releases add up to 0.85 %.
+_SMALL_SHARE: Final = 0.0015
+RELEASES_SHARE: Final = 0.004
+
+_SERVER_TIMEOUT_S: Final = 2.0
+_HTTP_TIMEOUT_S: Final = 2.0
+_HANDSHAKE_TIMEOUT_S: Final = 1.0
+#: Maximum number of dead servers to probe, most recently seen first. Most take the whole timeout.
+_DEAD_MAX: Final = 5
+_AT_ONCE: Final = 32
+
+_Check = Callable[[Client], Iterable[Finding]]
+
+
+def probe_servers(session: Connection, status: ClusterStatus) -> dict[int, ServerProbe]:
+    known = [server for server in status.servers if server.endpoint]
+    others = [server for server in known if server.state != DEAD]
+    # Skip a dead server if a live one now uses its endpoint, because the live one would reply.
+    taken = {server.endpoint for server in others}
+    dead = [server for server in known if server.endpoint not in taken]
+    dead.sort(key=lambda server: server.last_beat_age_s)
+    servers = others + dead[:_DEAD_MAX]
+    with session.client(timeout_s=_SERVER_TIMEOUT_S) as client, ThreadPoolExecutor(_AT_ONCE) as pool:
+        probes = pool.map(partial(_probe_server, session, client), servers)
+        return {server.number: probe for server, probe in zip(servers, probes, strict=True)}
+
+
+def _probe_server(session: Connection, client: Client, server: ServerStatus) -> ServerProbe:
+    probe, sent_at = ServerProbe(), time.time()
+    try:
+        # A request for no pages would get the counters of all sites instead.
+        counters = client.node_stats(server.name, 1, number=server.number).counters
+    except DwsError as error:
+        probe.error = str(error)
+        probe.rejects_key = refusal(server.endpoint, session.key, _HANDSHAKE_TIMEOUT_S) is not None
+    else:
+        probe.counters = counters
+        probe.files = int(counters.get("process open files", 0))
+        probe.files_max = int(counters.get("process open files at most", 0))
+        probe.clock_s = clock_skew_s(counters, sent_at)
+    if server.http_endpoint and server.state != DEAD:
+        _probe_http(server.http_endpoint, probe)
+    return probe
+
+
+def clock_skew_s(counters: Mapping[str, float], sent_at: float) -> float | None:
+    """Return how many seconds a node's clock is ahead of the local clock, or None if it is not reported.
+
+    The result is negative if the node is behind. Request latency never counts as clock skew.
+    """
+    if (clock_ms := counters.get("process clock ms")) is None:
+        return None
+    theirs = clock_ms / 1000
+    return theirs - min(max(theirs, sent_at), time.time())
+
+
+def _probe_http(url: str, probe: ServerProbe) -> None:
+    """Probe an HTTP endpoint and record the result in `probe`. Any response counts as reachable."""
+    try:
+        with closing(_connection(url)) as connection:
+            connection.request("HEAD", LIVE)  # a page would count as a visit
+            if isinstance(connection.sock, ssl.SSLSocket) and (cert := connection.sock.getpeercert()):
+                probe.certificate_s = ssl.cert_time_to_seconds(str(cert["notAfter"])) - time.time()
+            connection.getresponse().close()
+    except ssl.SSLCertVerificationError as error:
+        probe.certificate_error = error.verify_message
+    except (OSError, http.client.HTTPException) as error:
+        probe.http_error = str(error) or type(error).__name__
+
+
+def _connection(url: str) -> http.client.HTTPConnection:
+    """Return an HTTP or HTTPS connection to `url`. With HTTPS, accept a certificate from any issuer and for
+    any host name, so that `dws doctor` can read its expiry date. This is safe because nothing secret is sent.
+    """
+    parts = urlsplit(url)
+    host = parts.hostname or ""
+    if parts.scheme != "https":
+        return http.client.HTTPConnection(host, parts.port, timeout=_HTTP_TIMEOUT_S)
+    port = parts.port or http.client.HTTPS_PORT
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    # Python exposes validity dates only of trusted certificates, so trust the one presented.
+    context.load_verify_locations(cadata=ssl.get_server_certificate((host, port), timeout=_HTTP_TIMEOUT_S))
+    return http.client.HTTPSConnection(host, port, timeout=_HTTP_TIMEOUT_S, context=context)
+
+
+class Scans:
+    """The checks that read every bucket, site or page name. The more they cost, the less often they run.
+
+    `sites` is the local setting of that name. The check of releases stops after `releases_max_s`.
+    """
+
+    def __init__(self, session: Connection, sites: Mapping[str, str], releases_max_s: float) -> None:
+        self._session, self._sites, self._releases_max_s = session, sites, releases_max_s
+        self._tenancy = Scan("config-unchecked", "buckets, access keys and domains")
+        self._rules = Scan("rules-unread", "the _headers and _redirects files of sites")
+        self._releases = Scan("releases-unchecked", "the releases of sites")
+        self._tenancy_budget, self._rules_budget = CpuBudget(_SMALL_SHARE), CpuBudget(_SMALL_SHARE)
+        self._releases_budget, self._recheck_budget = CpuBudget(RELEASES_SHARE), CpuBudget(_SMALL_SHARE)
+
+    def start_due(self, status: ClusterStatus) -> None:
+        def start(scan: Scan, budget: CpuBudget, check: _Check, remote_s: Iterable[float] = ()) -> None:
+            if not status.pages:
+                scan.start(list)
+            elif not scan.is_running and budget.is_due:
+                scan.start(partial(self._run, check, budget, remote_s))
+
+        start(self._tenancy, self._tenancy_budget, lambda it: check_tenancy(it, status, self._session.key))
+        start(self._rules, self._rules_budget, lambda it: check_cluster(it, cluster_sites(it, self._sites)))
+        if self._releases_budget.is_due:
+            # The balancer may read the names from a slow disk, so the cost of the search is measured.
+            searches_s: list[float] = []
+            check = partial(check_releases, limit_s=self._releases_max_s, on_search=searches_s.append)
+            start(self._releases, self._releases_budget, check, searches_s)
+        elif self._releases.found:
+            # A repaired site must not stay a problem until all sites are read again.
+            start(self._releases, self._recheck_budget, lambda it: recheck_releases(it, self._releases.found))
+
+    def wait(self, deadline: float) -> list[Finding]:
+        return [it for scan in (self._tenancy, self._rules, self._releases) for it in scan.wait(deadline)]
+
+    def _run(self, check: _Check, budget: CpuBudget, remote_s: Iterable[float]) -> Iterator[Finding]:
+        began_s = time.thread_time()
+        try:
+            with self._session.client(timeout_s=_SCAN_TIMEOUT_S, on_silence=None) as client:
+                yield from check(client)
+        finally:
+            budget.charge(time.thread_time() - began_s, sum(remote_s))
 
 
 def survey_refusals(session: Connection, status: ClusterStatus) -> Iterable[Finding]:

@@ -5,7 +5,7 @@ import re
 import click
 import pytest
 
-from dws.cli.hosts.config_values import parse_changes
+from dws.cli.hosts.config import parse_changes
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.errors import ConfigError

@@ -9,7 +9,7 @@ import pytest
 from blake3 import blake3
 
 from dws import Site
-from dws.doctor import diagnosis, scans
+from dws.doctor import diagnosis
 from dws.doctor.background import Examiner
 from dws.errors import DwsError
 from dws.protocol.releases import blob_name
@@ -34,8 +34,8 @@ def cluster(tmp_path_factory):
 def problems(cluster, monkeypatch):
     """Return a function that runs the checks. Only the first run scans all releases."""
     monkeypatch.setattr(diagnosis, "_BETWEEN_S", 0.0)
-    monkeypatch.setattr(scans, "_SMALL_SHARE", 1e9)
-    monkeypatch.setattr(scans, "RELEASES_SHARE", 1e-9)
+    monkeypatch.setattr(diagnosis, "_SMALL_SHARE", 1e9)
+    monkeypatch.setattr(diagnosis, "RELEASES_SHARE", 1e-9)
     with closing(Examiner(cluster.endpoint, cluster.keys, diagnosis.TimeLimits())) as examiner:
         yield lambda: [it.code for it in examiner.diagnose()[0].problems]
 

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from dws.doctor import release_survey, scans, surveys
+from dws.doctor import diagnosis, release_survey, surveys
 from dws.doctor.rules.findings import notice, problem
 from dws.doctor.surveys import CpuBudget, Scan, Survey, carried_over
 from dws.errors import TimedOut
@@ -79,8 +79,8 @@ def test_slow_search_for_sites_counts_against_the_budget(monkeypatch):
     monkeypatch.setattr(release_survey, "search_sites", search)
     monkeypatch.setattr(CpuBudget, "charge", charge)
     for other in ("check_tenancy", "check_cluster"):
-        monkeypatch.setattr(scans, other, Mock(return_value=[]))
-    running = scans.Scans(MagicMock(), {}, 30.0)
+        monkeypatch.setattr(diagnosis, other, Mock(return_value=[]))
+    running = diagnosis.Scans(MagicMock(), {}, 30.0)
     running.start_due(Mock(pages=1))
     assert running.wait(inf) == []
     assert sum(it.args[1] for it in charge.call_args_list) == 6.0

@@ -5,9 +5,12 @@ The tables in `saved` stay in the output folder, so that the newest catalog of a
 
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
-from itertools import groupby, starmap
+from io import FileIO
+from itertools import chain, groupby, starmap
 from operator import attrgetter
 from pathlib import Path
 from typing import Final
@@ -16,17 +19,20 @@ import lmdb
 import msgspec
 from blake3 import blake3
 
-from dws.backup.salvage.catalogs import Head, read_catalog
 from dws.backup.salvage.folder import OWN, File, Folder
 from dws.backup.salvage.sources import Sources
 from dws.catalog.disk.archive import Archive
+from dws.catalog.disk.catalog_reader import excerpt, header_of, source_in
+from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.catalog.disk.repair import restore_archive
+from dws.catalog.disk.replay import journaled_groups, replayed
+from dws.catalog.footprint import decision_footprint
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
-from dws.protocol.messages import Record, encode
+from dws.protocol.messages import Horizon, Record, encode
 from dws.protocol.namespace import Kind, kind_of
 from dws.runtime.files.store_directory import ASIDE_NAME, CATALOG_NAME, STORE_NAME
-from dws.stores.interface import Identity
+from dws.stores.interface import CatalogEntry, Identity, StoredRevision
 from dws.stores.pages.page_files import FILE_NAME, page_path
 from dws.stores.pages.page_layout import read_range
 from dws.stores.pages.page_reader import RESOURCE_ERRORS
@@ -52,7 +58,80 @@ _FILES: Final = "SELECT name, key, size, digest, modified FROM pages WHERE origi
 _KNOWN: Final = """SELECT 1 FROM pages WHERE origin = :origin AND name = :name AND key >= :key
     UNION SELECT 1 FROM history WHERE key = :key"""
 
+
+@dataclass(frozen=True)
+class Head:
+    """A catalog's cluster and last decision. `horizon` has the writes that the catalog knows nothing of."""
+
+    cluster: bytes
+    decision: int
+    horizon: Horizon
+    is_replica: bool
+    servers: frozenset[bytes]
+    is_unconfirmed: bool
+    is_recovered: bool
+
+
 _Sources = tuple[Head | None, set[Identity], set[bytes]]
+
+
+def read_catalog(file: Path, directory: Path, add: Callable[[Record | bytes], None]) -> Head:
+    """Call `add` for each current page, after the journal in `directory`. Raises IntegrityError.
+
+    If the catalog was ever recovered, `add` also gets the key of each version in its history.
+    """
+    if not file.is_file():
+        raise IntegrityError("the file is missing")
+    with FileIO(file) as opened:
+        items = _checked_items(opened, directory)
+        while not isinstance(item := next(items), Head):
+            add(item)
+    return item
+
+
+def _checked_items(file: FileIO, directory: Path) -> Iterator[Record | bytes | Head]:
+    try:
+        yield from _items(file, directory)
+    except PermissionError:  # A lack of permission must not pass for damage.
+        raise
+    except Exception as error:  # Damaged data can raise anything.
+        raise IntegrityError(str(error) or repr(error)) from None
+
+
+def _items(file: FileIO, directory: Path) -> Iterator[Record | bytes | Head]:
+    """Yield the items for `add`, and then the head."""
+    source = source_in(file)
+    fields = (header := header_of(source)).fields
+    journaled = [it for group in journaled_groups(directory, fields) for it in group.decisions]
+    entries: Iterable[CatalogEntry]
+    if isinstance(source, LmdbRows):
+        entries, outcomes = replayed(source, journaled=journaled).entries(), header.outcomes()
+    else:
+        changed = {name for name, _ in decision_footprint(journaled).pages}
+        entries = chain(
+            replayed(excerpt(source, [], journaled), journaled=journaled).entries(),
+            (it for it in source.entries() if not (isinstance(it, Record) and it.name in changed)),
+        )
+        outcomes = (it for _, it in source.outcomes())
+    head, horizon = header.head(), fields.horizon or Horizon(0, [])
+    newest, uncommitted = horizon.newest, set(horizon.uncommitted)
+    for each in chain(entries, outcomes, journaled):
+        version = each.revision.version if isinstance(each, StoredRevision) else each.version
+        newest = max(newest, version)
+        uncommitted.discard(version)
+        if isinstance(each, StoredRevision) and head.rebuild_state:
+            yield inline_key(record_key(each.name, version))
+        elif isinstance(each, Record):
+            yield each
+    if isinstance(source, LmdbRows):
+        deque(source.verified(), 0)
+    decision = max([fields.decision, *(it.number for it in journaled)])
+    is_replica = bool(fields.horizon or fields.position)
+    horizon = Horizon(newest, sorted(uncommitted))
+    is_unconfirmed = bool(head.rebuild_state and head.rebuild_state.unconfirmed)
+    servers = frozenset(it.server for it in head.servers)
+    is_recovered = head.rebuild_state is not None
+    yield Head(fields.cluster, decision, horizon, is_replica, servers, is_unconfirmed, is_recovered)
 
 
 class Inventory:

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from dws import BulkChange, errors
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.doctor import diagnosis, probes
+from dws.doctor import diagnosis
 from dws.doctor.backup_survey import BackupSurvey
 from dws.doctor.rules import cluster as rules
 from dws.protocol.messages import ClusterStatus, Listing, NodeStatsAre
@@ -221,7 +221,7 @@ def test_doctor_reports_expiring_and_expired_https_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, warn_days: int, codes: list[str]
 ) -> None:
     monkeypatch.setattr(rules, "CERTIFICATE_WARNING_S", warn_days * 86_400)
-    monkeypatch.setattr(probes, "_HTTP_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(diagnosis, "_HTTP_TIMEOUT_S", 60.0)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(made(tmp_path) / f"{name}.pem", tmp_path / "one.key")
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as web:

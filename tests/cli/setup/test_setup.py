@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.cli.setup import command, conversion, host_files, host_service, report, services, system
+from dws.cli.setup import command, conversion, host_files, host_service, services, system
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.settings_file import Options, created, settings_of, values_of, with_options, with_value
 from dws.errors import ConfigError, DwsError, TimedOut
@@ -90,7 +90,7 @@ def test_disks_add_up_over_several_runs() -> None:
 
 
 def test_dns_records_never_name_a_private_address() -> None:
-    [record] = report.dns_records(("dws.example.org",), ["127.0.0.1", "10.0.0.1", "fe80::1%eth0"])
+    [record] = host_service.dns_records(("dws.example.org",), ["127.0.0.1", "10.0.0.1", "fe80::1%eth0"])
     assert record.split(None, 2) == ["dws.example.org", "A", "(this host's public address)"]
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dws.cli import exits
-from dws.cli.hosts.config_values import KEYS, checked, default_text, parse_changes, unset_value, value_text
+from dws.cli.hosts.config import KEYS, checked, default_text, parse_changes, unset_value, value_text
 from dws.errors import ConfigError
 from dws.web.console.process import _open_spool
 from tests.host.agent.test_agent_rules import ALONE

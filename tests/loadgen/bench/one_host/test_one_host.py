@@ -17,9 +17,8 @@ from loadgen.bench.checked_requests import get, send
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.everyday.trial import Trial
 from loadgen.bench.figures import MET, MISSED, Machine, Result, Series, judge
-from loadgen.bench.one_host.chromium import PageLoad
 from loadgen.bench.one_host.cold_visitors import check_scrub_ran
-from loadgen.bench.one_host.page_loads import check_page_load
+from loadgen.bench.one_host.page_loads import PageLoad, check_page_load
 from loadgen.bench.one_host.people import Crowd, CrowdResult, Gallery, Viewers
 from loadgen.bench.one_host.slow_disk import slow_disk
 from loadgen.bench.run import SMALL, Run
@@ -175,7 +174,8 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
     [
         ("everyday-versions", ["minio"]),
         pytest.param(
-            "everyday", ["minio", "garage", "mc", "s5cmd", "rclone", "caddy", "nginx", "h2load"],
+            "everyday",
+            ["minio", "garage", "mc", "s5cmd", "rclone", "caddy", "nginx", "h2load"],
             marks=pytest.mark.release,
         ),
         pytest.param("host-tail", ["wrk"], marks=pytest.mark.release),
