@@ -11,7 +11,7 @@ import zmq
 
 from patterns.bench.measure import beside
 from patterns.demos.fair import CLASSES, RATE, SERVICE_S, WORKERS, Broker
-from patterns.demos.processes import FRAME_MAX_BYTES, Parent, run_for, run_until
+from patterns.demos.processes import FRAME_MAX_BYTES, Parent, run_for
 from patterns.fair import FairQueue
 from patterns.zeromq.sockets import make_socket
 
@@ -30,19 +30,11 @@ def measure(rates: dict[str, int]) -> tuple[Broker, int]:
     """Run the fair queueing demo with `rates` (client name → requests per second). Return the broker, which
     holds the statistics, and the number of worker processes running at the end."""
     with Parent(MODULE, "broker", quiet=True) as parent:
-        broker = Broker(parent)
-        broker.begin_period()
-        for name in WORKERS:
-            parent.start("worker", name, parent.endpoint(name))
-        for name, rate in rates.items():
-            parent.start("client", name, broker.endpoint, rate)
-        run_until(broker.loop, lambda: all(broker.served[name] for name in rates), "all classes served")
+        broker = Broker(parent, rates)
         run_for(broker.loop, SETTLE_S)
         broker.begin_period()
         run_for(broker.loop, MEASURED_S)
-        workers = parent.running("worker")
-        broker.close()
-        return broker, workers
+        return broker, parent.running("worker")
 
 
 def floods() -> None:
@@ -68,9 +60,7 @@ def floods() -> None:
 
 def growth() -> None:
     print("fair: rising request rate with a fixed number of workers")
-    print(
-        f"  {'sent/s':>8}{'workers':>9}{'served/s':>10}{'refused/s':>11}{'max queued':>13}{'worst ms':>10}"
-    )
+    print(f"  {'sent/s':>8}{'workers':>9}{'served/s':>10}{'refused/s':>11}{'max queued':>13}{'worst ms':>10}")
     for rate in GROWTH:
         broker, workers = measure(dict.fromkeys(CLASSES, rate))
         served, refused = broker.served.total() / MEASURED_S, broker.refused.total() / MEASURED_S

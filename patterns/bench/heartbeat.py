@@ -10,10 +10,9 @@ from typing import Final
 import zmq
 
 from patterns.bench.measure import verdict
-from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play
+from patterns.demos.processes import QUANTUM, Child, Parent, play, received
 from patterns.heartbeat import ALIVE, Beater, Watcher, parse
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.sockets import make_socket
 
 REALM: Final = b"bench of pattern"
 PEERS: Final = 1000
@@ -57,11 +56,7 @@ class Listener:
 
     def _drain(self, limit: int) -> None:
         now = time.monotonic()
-        for _ in range(limit):
-            try:
-                frame = self._socket.recv(zmq.NOBLOCK)
-            except zmq.Again:
-                return
+        for frame in received(self._socket.recv, limit):
             _, peer, incarnation, sequence, _ = parse(frame)
             if peer not in self.alive:
                 self.alive.add(peer)
@@ -73,7 +68,7 @@ class Listener:
         self.changes += len(self.watcher.poll(now))
 
 
-def measured(parent: Parent, listener: Listener) -> tuple[float, int]:
+def measured(listener: Listener) -> tuple[float, int]:
     """Run the heartbeat failure detector and return (fraction of a CPU core used, heartbeats received)."""
     heard, cpu_s, began = listener.heard, time.process_time(), time.monotonic()
     while time.monotonic() - began < MEASURED_S:
@@ -93,9 +88,8 @@ def bare(socket: "zmq.Socket[bytes]") -> tuple[float, int]:
 def run() -> None:
     print(f"heartbeat: {PEERS} peers, each sending every {BEAT_S:g} s, measured for {MEASURED_S:g} s")
     with Parent(__name__, "watcher", quiet=True) as parent:
-        socket = make_socket(parent.context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES)
+        socket = parent.bound(zmq.SUB, parent.endpoint("beats"))
         socket.setsockopt(zmq.SUBSCRIBE, b"")
-        socket.bind(parent.endpoint("beats"))
         each = PEERS // PROCESSES
         for number in range(PROCESSES):
             parent.start("peers", f"peers-{number}", parent.endpoint("beats"), number * each, each)
@@ -105,7 +99,7 @@ def run() -> None:
             if time.monotonic() > give_up:
                 raise TimeoutError(f"only {len(listener.alive)} of {PEERS} peers up in {READY_WITHIN_S:g} s")
             listener.loop.run_once()
-        share, beats = measured(parent, listener)
+        share, beats = measured(listener)
         alive = sum(listener.watcher.state(peer) == ALIVE for peer in listener.alive)
         bare_share, bare_beats = bare(socket)
         print(f"  plain SUB: {bare_share:.1%} of a core for {bare_beats / MEASURED_S:,.0f} heartbeats/s")
@@ -114,7 +108,6 @@ def run() -> None:
             f"{alive} of {PEERS} peers alive, {listener.watcher.counters['lost-beats']} heartbeats lost; "
             f"CPU target under {MUST_STAY_UNDER:.0%}: {verdict(share < MUST_STAY_UNDER)}"
         )
-        socket.close(0)
 
 
 if __name__ == "__main__":

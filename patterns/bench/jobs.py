@@ -13,9 +13,8 @@ import zmq
 
 from patterns import easy
 from patterns.bench.measure import awaited, beside, cpu_beside, free_port, has_redis, peer_module, start_redis
-from patterns.demos.processes import FRAME_MAX_BYTES, Child, Parent, play
+from patterns.demos.processes import Child, Parent, play, received
 from patterns.jobs import HEADER_BYTES, Dispatcher, Gate
-from patterns.zeromq.sockets import make_socket
 
 REALM: Final = b"bench of pattern"
 WINDOW: Final = 100
@@ -33,11 +32,7 @@ def worker(child: Child, jobs: str, reports: str, gated: str) -> None:
     gate.welcome(REALM, 1)
 
     def work(limit: int) -> None:
-        for _ in range(limit):
-            try:
-                frame = incoming.recv(zmq.NOBLOCK)
-            except zmq.Again:
-                return
+        for frame in received(incoming.recv, limit):
             body = gate.accept(frame) if gated == "gated" else memoryview(frame)[HEADER_BYTES:]
             if body is not None:
                 outgoing.send(body)
@@ -49,22 +44,12 @@ class Sides:
     """The benchmark's sockets for one worker process: PUSH to send jobs, and PULL to receive reports."""
 
     def __init__(self, parent: Parent, name: str) -> None:
-        self.push, self.pull = (
-            make_socket(parent.context, kind, frame_max_bytes=FRAME_MAX_BYTES)
-            for kind in (zmq.PUSH, zmq.PULL)
-        )
+        jobs, reports = parent.endpoint(f"{name}-jobs"), parent.endpoint(f"{name}-reports")
+        self.push, self.pull = parent.connected(zmq.PUSH, jobs), parent.bound(zmq.PULL, reports)
         self.pull.setsockopt(zmq.RCVTIMEO, TIMEOUT_MS)
-        self.pull.bind(parent.endpoint(f"{name}-reports"))
-        self.push.connect(parent.endpoint(f"{name}-jobs"))
-        parent.start(
-            "worker", name, parent.endpoint(f"{name}-jobs"), parent.endpoint(f"{name}-reports"), name
-        )
+        parent.start("worker", name, jobs, reports, name)
         self.dispatcher: Dispatcher[bytes] = Dispatcher(REALM, 1, WINDOW, JOBS, reissue_s=TIMEOUT_MS / 1000)
         self.dispatcher.worker(1)
-
-    def close(self) -> None:
-        self.push.close(0)
-        self.pull.close(0)
 
 
 def bare(sides: Sides) -> float:
@@ -141,8 +126,6 @@ def run() -> None:
     with Parent(__name__, "dispatcher", quiet=True) as parent:
         plain, gated = Sides(parent, "plain"), Sides(parent, "gated")
         beside("jobs", lambda: bare(plain), lambda: dispatched(gated), "jobs/s")
-        plain.close()
-        gated.close()
     print("jobs: durable jobs of patterns.easy against dramatiq")
     if has_redis() and peer_module("dramatiq"):
         for interface in ("blocking", "asyncio"):

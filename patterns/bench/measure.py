@@ -10,14 +10,51 @@ import socket
 import statistics
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
-from patterns.demos.processes import DemoStuck, Parent
+import zmq
+
+from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, DemoStuck, Parent
+from patterns.request_reply import Requester
+from patterns.zeromq.calls import Calls
+from patterns.zeromq.reactor import Reactor
 
 #: Use many short rounds, because on a busy host every long round would be disturbed.
 ROUNDS: Final = 25
+_Tag = TypeVar("_Tag")
+
+
+class Caller(ABC, Generic[_Tag]):
+    """A benchmark's client of one child process. Its event loop raises TimeoutError if a call expires."""
+
+    quantum = QUANTUM
+
+    def __init__(self, parent: Parent, child: str) -> None:
+        self._endpoint = parent.endpoint(child)
+        self._requester: Requester[_Tag] = Requester(1)
+        self._calls = Calls(parent.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES)
+        self._loop = Reactor(self._requester.wake_at, self._round)
+
+    def close(self) -> None:
+        self._calls.close()
+
+    @abstractmethod
+    def _drain(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
+        """Handle up to `limit` replies."""
+
+    def _on_socket(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
+        if added:
+            self._loop.add(socket, partial(self._drain, socket), self.quantum)
+        else:
+            self._loop.remove(socket)
+
+    def _round(self, now: float) -> None:
+        if self._requester.expire(now):
+            raise TimeoutError(f"{self._endpoint} did not reply in time")
 
 
 def beside(

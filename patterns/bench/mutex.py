@@ -20,12 +20,11 @@ import zmq
 from patterns import easy
 from patterns.bench.measure import awaited, beside, cpu_beside, free_port, has_redis, peer_module, start_redis
 from patterns.demos.mutex_members import REALM, Processes, Work
-from patterns.demos.processes import FRAME_MAX_BYTES, Child, DemoStuck, Parent, play, run_until
+from patterns.demos.processes import Child, DemoStuck, Parent, play, run_until
 from patterns.mutex.group import ALGORITHMS, TOKEN_RING, Timing
 from patterns.mutex.interface import Message, pack
 from patterns.mutex.measure import ALL, ALONE, LOADS, RARELY, measure, theory
 from patterns.mutex.token_ring import TOKEN
-from patterns.zeromq.sockets import make_socket
 
 SIZES: Final = (2, 4, 8, 16, 32, 64)
 SOCKET_SIZES: Final = (2, 4, 8)
@@ -81,7 +80,7 @@ def compare_locks(interface: str) -> None:
         locks = itertools.repeat(make("one")) if is_reused else map(make, names)
         return lambda: runner.run(use(locks))
 
-    with Quiet(__name__, "bench") as parent, asyncio.Runner() as runner:
+    with Parent(__name__, "bench", quiet=True) as parent, asyncio.Runner() as runner:
         parent.start("serve_locks", "locks", endpoint, parent.directory)
         client = redis.Redis(host="127.0.0.1", port=start_redis(parent))
         ours = partial(easy.AsyncLock if interface == "asyncio" else easy.Lock, endpoint)
@@ -136,11 +135,10 @@ def socket_group(algorithm: str, size: int, load: str, seconds: float) -> tuple[
     """Benchmark a lock over sockets. Return (messages per acquisition, acquisitions/s, mean wait in s)."""
     askers = 1 if load == ALONE else size
     work = Work(algorithm, size, askers, 0.0, 0.0, False, WARM_S, seconds, False, _TIMING)
-    with Quiet("patterns.demos.mutex_members", "bench") as parent:
+    with Parent("patterns.demos.mutex_members", "bench", quiet=True) as parent:
         group = Processes(parent, work, lambda *_use: None)
         group.start()
         run_until(group.loop, lambda: len(group.reports) >= len(work.numbers), "reports", _START_WITHIN_S)
-        group.close()
         total = {
             key: sum(report[key] for report in group.reports)
             for key in ("entries", "sent", "wait_s", "waits")
@@ -152,23 +150,14 @@ def socket_group(algorithm: str, size: int, load: str, seconds: float) -> tuple[
     return total["sent"] / total["entries"], total["entries"] / seconds, total["wait_s"] / total["waits"]
 
 
-class Quiet(Parent):
-    """A benchmark's main process that prints no progress messages, so that result tables stay readable."""
-
-    def say(self, text: str) -> None:
-        del text
-
-
 def bare_ring(size: int, seconds: float) -> float:
     """Measure the token ring lock's baseline: hops per second in a ring that only forwards one frame."""
-    with Quiet(__name__, "bench") as parent:
-        reports = make_socket(parent.context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES)
-        reports.bind(parent.endpoint("reports"))
+    with Parent(__name__, "bench", quiet=True) as parent:
+        reports = parent.bound(zmq.PULL, parent.endpoint("reports"))
         reports.setsockopt(zmq.RCVTIMEO, int((_START_WITHIN_S + seconds) * 1000))
         for number in range(size):
             parent.start("passer", f"passer-{number}", number, size, seconds, parent.endpoint(""))
         passes = int(reports.recv())
-        reports.close(0)
     return passes * size / seconds
 
 

@@ -10,9 +10,8 @@ from typing import Final
 import zmq
 
 from patterns.bench.measure import beside
-from patterns.demos.processes import FRAME_MAX_BYTES, Child, Parent, play
+from patterns.demos.processes import Child, Parent, play, received
 from patterns.pool import Pool, Send
-from patterns.zeromq.sockets import make_socket
 
 WORKERS: Final = 4
 ROOM: Final = 25
@@ -32,11 +31,7 @@ def worker(child: Child, endpoint: str) -> None:
     socket = child.bound(zmq.ROUTER, endpoint)
 
     def answer(limit: int) -> None:
-        for _ in range(limit):
-            try:
-                message = socket.recv_multipart(zmq.NOBLOCK)
-            except zmq.Again:
-                return
+        for message in received(socket.recv_multipart, limit):
             socket.send_multipart(message)
 
     child.serve(socket, answer)
@@ -51,8 +46,7 @@ class Gateway:
         for number in range(WORKERS):
             name = f"worker-{number}"
             parent.start("worker", name, parent.endpoint(name))
-            socket = make_socket(parent.context, zmq.DEALER, frame_max_bytes=FRAME_MAX_BYTES)
-            socket.connect(parent.endpoint(name))
+            socket = parent.connected(zmq.DEALER, parent.endpoint(name))
             self.sockets.append(socket)
             self._poller.register(socket, zmq.POLLIN)
 
@@ -64,10 +58,6 @@ class Gateway:
         for number, socket in enumerate(self.sockets):
             while socket.poll(0):
                 on_answer(number, socket.recv())
-
-    def close(self) -> None:
-        for socket in self.sockets:
-            socket.close(0)
 
 
 def dealt(gateway: Gateway) -> float:
@@ -144,7 +134,6 @@ def run() -> None:
     with Parent(__name__, "gateway", quiet=True) as parent:
         gateway = Gateway(parent)
         beside("requests", lambda: dealt(gateway), lambda: pooled(gateway), "requests/s")
-        gateway.close()
     for workers in COUNTS:
         print(f"  without sockets, {workers} workers: {machine_us(workers):.1f} µs per request", flush=True)
 

@@ -16,13 +16,9 @@ from typing import Any, Final
 import zmq
 
 from patterns import easy
-from patterns.bench.measure import awaited, beside, cpu_beside, free_port, peer_module
-from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play
-from patterns.request_reply import Replier, Requester
-from patterns.zeromq.calls import Calls
-from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
-from patterns.zeromq.sockets import make_socket
+from patterns.bench.measure import Caller, awaited, beside, cpu_beside, free_port, peer_module
+from patterns.demos.processes import Child, Parent, play
+from patterns.request_reply import Requester
 
 BODY: Final = bytes(100)
 TIMEOUT_S: Final = 10.0
@@ -42,17 +38,12 @@ def bare_server(child: Child, endpoint: str) -> None:
 
 
 def pattern_server(child: Child, endpoint: str) -> None:
-    def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
-        service.reply(peer, frame, bytes(body))
-
-    service = Service(child.bound(zmq.ROUTER, endpoint), Replier[bytes](), answer, lambda *_refused: None)
-    child.serve(service.socket, service.drain)
+    child.reply_with(endpoint, bytes)
 
 
 def bare_client(parent: Parent, window: int, count: int) -> float:
     """Return the requests per second over plain sockets."""
-    socket = make_socket(parent.context, zmq.DEALER, frame_max_bytes=FRAME_MAX_BYTES)
-    socket.connect(parent.endpoint("bare"))
+    socket = parent.connected(zmq.DEALER, parent.endpoint("bare"))
     socket.setsockopt(zmq.RCVTIMEO, int(TIMEOUT_S * 1000))
     frame = Requester[None](1).request(BODY, None, 0.0)[1]
     socket.send(frame)
@@ -70,16 +61,10 @@ def bare_client(parent: Parent, window: int, count: int) -> float:
     return count / elapsed_s
 
 
-class Client:
+class Client(Caller[None]):
     """A client that keeps `window` requests in flight until `count` have been answered."""
 
-    def __init__(self, parent: Parent, endpoint: str) -> None:
-        self.replied = 0
-        self._sent = self._count = 0
-        self._endpoint = endpoint
-        self._requester: Requester[None] = Requester(1)
-        self._calls = Calls(parent.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES)
-        self._loop = Reactor(self._requester.wake_at, self._expire)
+    replied = _sent = _count = 0
 
     def run(self, window: int, count: int) -> None:
         self._count = self._sent + count
@@ -88,18 +73,9 @@ class Client:
         while self.replied < self._count:
             self._loop.run_once()
 
-    def close(self) -> None:
-        self._calls.close()
-
     def _ask(self) -> None:
         self._sent += 1
         self._calls.call(self._endpoint, BODY, None, time.monotonic() + TIMEOUT_S)
-
-    def _on_socket(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
-        if added:
-            self._loop.add(socket, lambda limit: self._drain(socket, limit), QUANTUM)
-        else:
-            self._loop.remove(socket)
 
     def _drain(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
         # Read no more replies than are pending, because a failed receive costs more than a poll.
@@ -110,14 +86,10 @@ class Client:
             if self._sent < self._count:
                 self._ask()
 
-    def _expire(self, now: float) -> None:
-        if self._requester.expire(now):
-            raise TimeoutError(f"no reply in {TIMEOUT_S:g} s")
-
 
 def pattern_client(parent: Parent, window: int, count: int) -> float:
     """Return the requests per second between this library's request/reply client and server."""
-    client = Client(parent, parent.endpoint("pattern"))
+    client = Client(parent, "pattern")
     client.run(window=1, count=1)
     began = time.perf_counter()
     client.run(window, count)

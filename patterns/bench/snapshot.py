@@ -15,14 +15,9 @@ from typing import Any, Final
 import zmq
 
 from patterns import easy
-from patterns.bench.measure import awaited, beside, cpu_beside, has_redis, peer_module, start_redis
-from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play
-from patterns.request_reply import Replier, Requester
+from patterns.bench.measure import Caller, awaited, beside, cpu_beside, has_redis, peer_module, start_redis
+from patterns.demos.processes import Child, Parent, play
 from patterns.snapshot import APPLY, Feed, Follower
-from patterns.zeromq.calls import Calls
-from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
-from patterns.zeromq.sockets import make_socket
 
 NUMBER: Final = struct.Struct(">Q")
 UPDATE: Final = struct.Struct(">Q32s")
@@ -53,17 +48,16 @@ def follower(child: Child, endpoint: str) -> None:
     following = Follower(behind_s=1)
     table: dict[int, bytes] = {}
 
-    def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
+    def answer(body: memoryview) -> bytes:
         for number, value in UPDATE.iter_unpack(body):
             if number == 0:
                 following.begin()
                 following.compare(0, [])
             elif following.update(number) == APPLY:
                 table[number % 1000] = value
-        service.reply(peer, frame, NUMBER.pack(following.applied))
+        return NUMBER.pack(following.applied)
 
-    service = Service(child.bound(zmq.ROUTER, endpoint), Replier[bytes](), answer, lambda *_refused: None)
-    child.serve(service.socket, service.drain)
+    child.reply_with(endpoint, answer)
 
 
 def batch(first: int) -> bytes:
@@ -72,9 +66,8 @@ def batch(first: int) -> bytes:
 
 def bare(parent: Parent) -> float:
     """Return the updates per second over plain sockets."""
-    socket = make_socket(parent.context, zmq.DEALER, frame_max_bytes=FRAME_MAX_BYTES)
+    socket = parent.connected(zmq.DEALER, parent.endpoint("bare"))
     socket.setsockopt(zmq.RCVTIMEO, int(TIMEOUT_S * 1000))
-    socket.connect(parent.endpoint("bare"))
     socket.send(UPDATE.pack(0, VALUE))
     socket.recv()
     began = time.perf_counter()
@@ -86,13 +79,10 @@ def bare(parent: Parent) -> float:
     return UPDATES / elapsed_s
 
 
-class Publisher:
+class Publisher(Caller[None]):
     def __init__(self, parent: Parent) -> None:
+        super().__init__(parent, "follower")
         self._feed = Feed(pause_s=1)
-        self._endpoint = parent.endpoint("follower")
-        self._requester: Requester[None] = Requester(1)
-        self._calls = Calls(parent.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES)
-        self._loop = Reactor(self._requester.wake_at, self._round)
 
     def run(self) -> float:
         """Replicate updates to the follower process, which checks their order. Return updates per second."""
@@ -108,21 +98,14 @@ class Publisher:
         return UPDATES / elapsed_s
 
     def _round(self, now: float) -> None:
-        if self._requester.expire(now):
-            raise TimeoutError(f"the follower did not reply within {TIMEOUT_S:g} s")
+        super()._round(now)
         if self._feed.applied == self._feed.number < UPDATES:
             self._feed.number += BATCH
         after = self._feed.poll(now)
         if after is not None:
             self._calls.call(self._endpoint, batch(after + 1), None, now + TIMEOUT_S)
 
-    def _on_socket(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
-        if added:
-            self._loop.add(socket, lambda _limit: self._drain(socket), QUANTUM)
-        else:
-            self._loop.remove(socket)
-
-    def _drain(self, socket: "zmq.Socket[bytes]") -> None:
+    def _drain(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
         received = self._calls.receive(socket)
         if received is not None:
             [applied] = NUMBER.unpack(received[1])
@@ -176,9 +159,8 @@ def compare_updates(interface: str, *, is_durable: bool) -> None:
         return lambda: runner.run(send(publish, values))
 
     with Parent(__name__, "publisher", quiet=True) as parent, asyncio.Runner() as runner:
-        reports = make_socket(parent.context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES)
+        reports = parent.bound(zmq.PULL, done := parent.endpoint("done"))
         reports.setsockopt(zmq.RCVTIMEO, 60_000)
-        reports.bind(done := parent.endpoint("done"))
         port = start_redis(parent, parent.directory if is_durable else None)
         client = peer_module("redis").Redis("127.0.0.1", port)
         make = easy.AsyncPublisher if interface == "asyncio" else easy.Publisher

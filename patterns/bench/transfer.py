@@ -18,14 +18,10 @@ from typing import Final
 import zmq
 
 from patterns import easy
-from patterns.bench.measure import beside, cpu_beside, free_port, peer_module
+from patterns.bench.measure import Caller, beside, cpu_beside, free_port, peer_module
 from patterns.demos.processes import FRAME_MAX_BYTES, Child, Parent, play
-from patterns.request_reply import Replier, Requester
 from patterns.transfer import Transfer
 from patterns.zeromq import interrupts
-from patterns.zeromq.calls import Calls
-from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_socket
 
 CHUNK_BYTES: Final = 1 << 20
@@ -53,12 +49,7 @@ def flood_source(child: Child, endpoint: str) -> None:
 
 def source(child: Child, endpoint: str) -> None:
     held = memoryview(bytes(CHUNK_BYTES))
-
-    def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
-        service.reply(peer, frame, b"", held[: int(bytes(body))])
-
-    service = Service(child.bound(zmq.ROUTER, endpoint), Replier[bytes](), answer, lambda *_refused: None)
-    child.serve(service.socket, service.drain)
+    child.reply_with(endpoint, lambda length: held[: int(bytes(length))])
 
 
 def flood(parent: Parent) -> float:
@@ -78,13 +69,8 @@ def flood(parent: Parent) -> float:
     return SIZE_BYTES / elapsed_s / 1e6
 
 
-class Fetch:
-    def __init__(self, parent: Parent) -> None:
-        self._transfer = Transfer(0, CHUNK_BYTES, CREDIT_BYTES)
-        self._endpoint = parent.endpoint("source")
-        self._requester: Requester[int] = Requester(1)
-        self._calls = Calls(parent.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES)
-        self._loop = Reactor(self._requester.wake_at, self._expire)
+class Fetch(Caller[int]):
+    quantum = 16
 
     def run(self, size_bytes: int) -> None:
         self._transfer = Transfer(size_bytes, CHUNK_BYTES, CREDIT_BYTES)
@@ -92,19 +78,10 @@ class Fetch:
         while not self._transfer.done:
             self._loop.run_once()
 
-    def close(self) -> None:
-        self._calls.close()
-
     def _ask(self) -> None:
         deadline = time.monotonic() + TIMEOUT_S
         for offset, length in self._transfer.ask():
             self._calls.call(self._endpoint, b"%d" % length, offset, deadline)
-
-    def _on_socket(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
-        if added:
-            self._loop.add(socket, lambda limit: self._drain(socket, limit), 16)
-        else:
-            self._loop.remove(socket)
 
     def _drain(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
         for _ in range(limit):
@@ -116,14 +93,10 @@ class Fetch:
             if self._transfer.outstanding <= CREDIT_BYTES // CHUNK_BYTES // 2:
                 self._ask()
 
-    def _expire(self, now: float) -> None:
-        if self._requester.expire(now):
-            raise TimeoutError(f"no chunk arrived within {TIMEOUT_S:g} s")
-
 
 def under_credit(parent: Parent) -> float:
     """Return the throughput in MB/s with credit-based flow control."""
-    fetch = Fetch(parent)
+    fetch = Fetch(parent, "source")
     fetch.run(CHUNK_BYTES)
     began = time.perf_counter()
     fetch.run(SIZE_BYTES)

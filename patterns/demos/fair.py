@@ -11,12 +11,9 @@ from typing import Final
 import zmq
 
 from patterns.demos.asking import Asker
-from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play, run_for, run_until
+from patterns.demos.processes import QUANTUM, Child, Parent, play, run_for, run_until
 from patterns.fair import FairQueue
-from patterns.request_reply import Replier
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
-from patterns.zeromq.sockets import make_socket
 
 CLASSES: Final = ("lookup", "upload", "repair")
 WORKERS: Final = ("worker-1", "worker-2")
@@ -29,12 +26,11 @@ TIMEOUT_S: Final = 5.0
 
 
 def worker(child: Child, endpoint: str) -> None:
-    def answer(peer: bytes, frame: bytes, _body: memoryview, _data: "zmq.Frame | None") -> None:
+    def work(_request: memoryview) -> bytes:
         time.sleep(SERVICE_S)
-        service.reply(peer, frame, b"done")
+        return b"done"
 
-    service = Service(child.bound(zmq.ROUTER, endpoint), Replier[bytes](), answer, lambda *_refused: None)
-    child.serve(service.socket, service.drain)
+    child.reply_with(endpoint, work)
 
 
 def client(child: Child, endpoint: str, rate: str) -> None:
@@ -53,37 +49,38 @@ def client(child: Child, endpoint: str, rate: str) -> None:
     loop = child.reactor(lambda: began + (sent + 1) / float(rate), on_round)
     asker.join(loop)
     loop.run()
-    asker.close()
 
 
 class Broker:
-    """Queues requests by class, passes them to idle workers, and rejects them when a queue is full."""
+    """Queues requests by class, passes them to idle workers, and rejects them when a queue is full.
 
-    def __init__(self, parent: Parent) -> None:
+    It starts the workers and the clients, with `rates` in requests per second, and serves each client once.
+    """
+
+    def __init__(self, parent: Parent, rates: dict[str, int]) -> None:
         self.endpoint = parent.endpoint("broker")
         self.queue: FairQueue[tuple[str, int, float]] = FairQueue(dict.fromkeys(CLASSES, (1, BOUND)))
         self.served: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
-        self.longest_s: dict[str, float] = {}
+        self.longest_s = dict.fromkeys(CLASSES, 0.0)
         self.queued_max = 0
         self.idle = [parent.endpoint(name) for name in WORKERS]
-        socket = make_socket(parent.context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES)
-        socket.bind(self.endpoint)
-        self.service = Service(socket, Replier[bytes](), self._on_request, lambda *_refused: None)
+        self.service = parent.service(self.endpoint, self._on_request)
         self.asker = Asker(parent.context, self._done, self._lost)
         self.loop = Reactor(self.asker.requester.wake_at, self._dispatch, longest_wait_s=0.1)
-        self.loop.add(socket, self.service.drain, QUANTUM)
+        self.loop.add(self.service.socket, self.service.drain, QUANTUM)
         self.asker.join(self.loop)
+        for name in WORKERS:
+            parent.start("worker", name, parent.endpoint(name))
+        for name, rate in rates.items():
+            parent.start("client", name, self.endpoint, rate)
+        run_until(self.loop, lambda: all(self.served[name] for name in rates), "all classes served")
 
     def begin_period(self) -> None:
         self.served.clear()
         self.refused.clear()
         self.queued_max = 0
         self.longest_s = dict.fromkeys(CLASSES, 0.0)
-
-    def close(self) -> None:
-        self.asker.close()
-        self.service.socket.close(0)
 
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
         name = bytes(body).decode()
@@ -113,13 +110,7 @@ class Broker:
 
 def run(fault: bool) -> None:
     with Parent(__name__, "broker") as parent:
-        broker = Broker(parent)
-        broker.begin_period()
-        for name in WORKERS:
-            parent.start("worker", name, parent.endpoint(name))
-        for name in CLASSES:
-            parent.start("client", name, broker.endpoint, RATE)
-        run_until(broker.loop, lambda: all(broker.served[name] for name in CLASSES), "all classes served")
+        broker = Broker(parent, dict.fromkeys(CLASSES, RATE))
         _report_each_second(parent, broker, 2)
         if fault:
             parent.kill("lookup")
@@ -129,7 +120,6 @@ def run(fault: bool) -> None:
             run_until(broker.loop, lambda: broker.refused["lookup"], "a full queue")
             _report_each_second(parent, broker, 3)
         parent.say(f"no workers were added: {parent.running('worker')} workers, as at the beginning")
-        broker.close()
 
 
 def _report_each_second(parent: Parent, broker: Broker, seconds: int) -> None:

@@ -11,10 +11,17 @@ from typing import Final
 
 import zmq
 
-from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play, run_for, run_until
+from patterns.demos.processes import (
+    QUANTUM,
+    Child,
+    Parent,
+    play,
+    received,
+    run_for,
+    run_until,
+)
 from patterns.heartbeat import ALIVE, DEAD, SUSPECT, Beater, Watcher, parse
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.sockets import make_socket
 
 REALM: Final = b"demo of patterns"
 BEAT_S: Final = 0.25
@@ -52,9 +59,8 @@ class Watching:
         self.heard = self.told = 0
         self.lives: dict[str, int] = {}
         """Each peer's incarnation (a number that rises with each restart), from its latest heartbeat."""
-        self.socket = make_socket(parent.context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES)
+        self.socket = parent.bound(zmq.SUB, endpoint)
         self.socket.setsockopt(zmq.SUBSCRIBE, b"")
-        self.socket.bind(endpoint)
         self.loop = Reactor(self.watcher.wake_at, self._check_timeouts)
         self.loop.add(self.socket, self._drain, QUANTUM)
         self._parent = parent
@@ -79,11 +85,7 @@ class Watching:
         run_until(self.loop, lambda: self.states()[name] == state, f"{name} {state}")
 
     def _drain(self, limit: int) -> None:
-        for _ in range(limit):
-            try:
-                frame = self.socket.recv(zmq.NOBLOCK)
-            except zmq.Again:
-                return
+        for frame in received(self.socket.recv, limit):
             self.take(frame, time.monotonic())
 
     def _check_timeouts(self, now: float) -> None:
@@ -112,7 +114,6 @@ def run(fault: bool) -> None:
         if fault:
             _hang(parent, watching)
             _restart(parent, watching, endpoint)
-        watching.socket.close(0)
 
 
 def _hang(parent: Parent, watching: Watching) -> None:

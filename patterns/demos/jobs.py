@@ -8,10 +8,9 @@ from typing import Final
 
 import zmq
 
-from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play, run_until
+from patterns.demos.processes import QUANTUM, Child, Parent, play, received, run_until
 from patterns.jobs import Dispatcher, Gate
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.sockets import make_socket
 
 REALM: Final = b"demo of patterns"
 EPOCH: Final = 1
@@ -59,8 +58,7 @@ class Dispatching:
         self.loop = Reactor(self._wake_at, self._push)
         self._parent = parent
         self._pushes: dict[str, zmq.Socket[bytes]] = {}
-        self._pull = make_socket(parent.context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES)
-        self._pull.bind(self.reports)
+        self._pull = parent.bound(zmq.PULL, self.reports)
         self.loop.add(self._pull, self._drain, QUANTUM)
 
     def start(self, name: str, incarnation: int, forgotten: str = "-") -> None:
@@ -69,19 +67,12 @@ class Dispatching:
         self._parent.start("worker", name, jobs, self.reports, incarnation, forgotten)
         if name not in self.dispatchers:
             self.dispatchers[name] = Dispatcher(REALM, EPOCH, WINDOW, 100, REISSUE_S)
-        push = make_socket(self._parent.context, zmq.PUSH, frame_max_bytes=FRAME_MAX_BYTES)
-        push.connect(jobs)
-        self._pushes[name] = push
+        self._pushes[name] = self._parent.connected(zmq.PUSH, jobs)
 
     def lose(self, name: str) -> None:
         """Mark a worker as gone and close its socket, which discards the queued frames."""
         self.dispatchers[name].worker(None)
         self._pushes.pop(name).close(0)
-
-    def close(self) -> None:
-        for push in self._pushes.values():
-            push.close(0)
-        self._pull.close(0)
 
     def _wake_at(self) -> float | None:
         times = [dispatcher.wake_at() for dispatcher in self.dispatchers.values()]
@@ -96,11 +87,7 @@ class Dispatching:
                 self._parent.say(f"a job for worker {name!r} timed out and is sent again")
 
     def _drain(self, limit: int) -> None:
-        for _ in range(limit):
-            try:
-                who, what, value = self._pull.recv_multipart(zmq.NOBLOCK)
-            except zmq.Again:
-                return
+        for who, what, value in received(self._pull.recv_multipart, limit):
             name, job = who.decode(), value.decode()
             if what == _HELLO:
                 self.dispatchers[name].worker(int(value))
@@ -130,7 +117,6 @@ def run(fault: bool) -> None:
         run_until(dispatching.loop, lambda: len(dispatching.done) == JOBS, "all reports")
         issued = sum(each.counters["issued"] for each in dispatching.dispatchers.values())
         parent.say(f"{JOBS} jobs done; {issued} sent, including reissues")
-        dispatching.close()
 
 
 if __name__ == "__main__":

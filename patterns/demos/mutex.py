@@ -93,4 +93,3 @@ def run(fault: bool) -> None:
             parent.say(
                 f"{len(story.left)} acquisitions; {uses['accepted']} uses accepted, {uses['refused']} refused"
             )
-            story.group.close()

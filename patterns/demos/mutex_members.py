@@ -15,21 +15,20 @@ from typing import Any, Final
 import zmq
 
 from patterns.demos.asking import Asker
-from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play
+from patterns.demos.processes import QUANTUM, Child, Parent, play
 from patterns.errors import RemoteError
 from patterns.mutex.group import COORDINATOR, Timing, coordinator_of, member_of
 from patterns.mutex.interface import HELD
 from patterns.mutex.resource import Resource
-from patterns.request_reply import Replier
 from patterns.zeromq.mutex import MutexNode
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
-from patterns.zeromq.sockets import make_socket
 
 REALM: Final = b"demo of patterns"
 #: This timeout exceeds any pause in a demo, so that a paused member still gets its reply when it resumes.
 _USE_WITHIN_S: Final = 60.0
 _READY_WITHIN_S: Final = 60.0
+#: No member is restarted.
+_INCARNATION: Final = 0
 
 
 @dataclass(frozen=True)
@@ -73,7 +72,7 @@ class Work:
 class Member:
     """One process in the lock demo. It repeatedly takes the lock, uses the shared resource and unlocks."""
 
-    def __init__(self, child: Child, number: int, incarnation: int, prefix: str, work: Work) -> None:
+    def __init__(self, child: Child, number: int, prefix: str, work: Work) -> None:
         now = time.monotonic()
         self._child = child
         self._number = number
@@ -81,9 +80,9 @@ class Member:
         members = tuple(range(work.size))
         self._asks = number < work.askers
         machine = (
-            member_of(work.algorithm, number, members, incarnation, work.timing, now)
+            member_of(work.algorithm, number, members, _INCARNATION, work.timing, now)
             if number in members
-            else coordinator_of(number, incarnation, work.timing, now)
+            else coordinator_of(number, _INCARNATION, work.timing, now)
         )
         endpoints = {each: f"{prefix}member-{each}" for each in work.numbers}
         own = endpoints.pop(number)
@@ -189,9 +188,8 @@ class Member:
         self._asker.ask(self._resource, json.dumps(report).encode(), "report", _USE_WITHIN_S)
 
 
-def member(child: Child, number: str, incarnation: str, prefix: str, work: str) -> None:
-    made = Member(child, int(number), int(incarnation), prefix, Work.from_text(work))
-    made.loop.run()
+def member(child: Child, number: str, prefix: str, work: str) -> None:
+    Member(child, int(number), prefix, Work.from_text(work)).loop.run()
 
 
 class Processes:
@@ -209,31 +207,17 @@ class Processes:
         self._parent = parent
         self._on_use = on_use
         self._prefix = parent.endpoint("")
-        self._incarnations: Counter[int] = Counter()
-        socket = make_socket(parent.context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES)
-        socket.bind(f"{self._prefix}resource")
-        self._replier: Replier[bytes] = Replier()
-        self._service = Service(socket, self._replier, self._answer, lambda *_refused: None)
+        self._service = parent.service(f"{self._prefix}resource", self._answer)
         self._waiting: list[int] = []
         self.loop = Reactor(lambda: None, lambda _now: None, longest_wait_s=0.1)
-        self.loop.add(socket, self._service.drain, QUANTUM)
+        self.loop.add(self._service.socket, self._service.drain, QUANTUM)
 
     def start(self) -> None:
         for number in self.work.numbers:
-            self.start_one(number)
-
-    def start_one(self, number: int) -> None:
-        incarnation = self._incarnations[number]
-        self._incarnations[number] += 1
-        self._parent.start(
-            "member", self.name(number), number, incarnation, self._prefix, self.work.to_text()
-        )
+            self._parent.start("member", self.name(number), number, self._prefix, self.work.to_text())
 
     def name(self, number: int) -> str:
         return f"member-{number}" if number < self.work.size else COORDINATOR
-
-    def close(self) -> None:
-        self._service.socket.close(0)
 
     def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
         request = json.loads(bytes(body))
@@ -244,10 +228,10 @@ class Processes:
             self._service.reply(peer, frame, b"{}")
         else:
             self.ready += 1
-            self._waiting.append(self._replier.defer(peer, frame))
+            self._waiting.append(self._service.replier.defer(peer, frame))
             if self.ready >= len(self.work.numbers):
                 for token in self._waiting:
-                    self._service.send(*self._replier.resolve(token, b"{}"))
+                    self._service.send(*self._service.replier.resolve(token, b"{}"))
                 self._waiting.clear()
 
     def _used(self, request: dict[str, Any]) -> dict[str, Any]:

@@ -11,10 +11,9 @@ from typing import Final
 
 import zmq
 
-from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play, run_until
+from patterns.demos.processes import QUANTUM, Child, Parent, play, received, run_until
 from patterns.pool import ALIVE, LOST, Effect, Fail, Pool, Probe, Send
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.sockets import make_socket
 
 WORKERS: Final = ("left", "middle", "right")
 #: The number of concurrent requests per worker.
@@ -35,11 +34,7 @@ def worker(child: Child, endpoint: str) -> None:
     at_work: dict[tuple[bytes, bytes], tuple[float, list[bytes]]] = {}
 
     def take(limit: int) -> None:
-        for _ in range(limit):
-            try:
-                peer, kind, request, words = socket.recv_multipart(zmq.NOBLOCK)
-            except zmq.Again:
-                return
+        for peer, kind, request, words in received(socket.recv_multipart, limit):
             if kind == _PROBE:
                 socket.send_multipart([peer, _HERE, b"", b""], zmq.NOBLOCK)
             elif len(at_work) == ROOM:
@@ -77,8 +72,7 @@ class Gateway:
     def start(self, name: str) -> None:
         """Start a worker process. It receives requests once it has answered a probe."""
         self._parent.start("worker", name, self._parent.endpoint(name))
-        socket = make_socket(self._parent.context, zmq.DEALER, frame_max_bytes=FRAME_MAX_BYTES)
-        socket.connect(self._parent.endpoint(name))
+        socket = self._parent.connected(zmq.DEALER, self._parent.endpoint(name))
         self._sockets[name] = socket
         self.loop.add(socket, partial(self._drain, name), QUANTUM)
         self._send(name, _PROBE)
@@ -99,10 +93,6 @@ class Gateway:
         run_until(self.loop, lambda: self.pool.state(name) == state, f"{name} {state}")
         self._parent.say(f"{name} is {state}")
 
-    def close(self) -> None:
-        for socket in self._sockets.values():
-            socket.close(0)
-
     def _send(self, name: str, kind: bytes, request: bytes = b"", words: bytes = b"") -> None:
         self._sockets[name].send_multipart([kind, request, words], zmq.NOBLOCK)
 
@@ -117,11 +107,7 @@ class Gateway:
                     self._parent.say(f"request {request} fails: {reason}")
 
     def _drain(self, name: str, limit: int) -> None:
-        for _ in range(limit):
-            try:
-                kind, request, word = self._sockets[name].recv_multipart(zmq.NOBLOCK)
-            except zmq.Again:
-                return
+        for kind, request, word in received(self._sockets[name].recv_multipart, limit):
             now = time.monotonic()
             self.pool.heard(name, now)
             if kind != _HERE:
@@ -160,7 +146,6 @@ def run(fault: bool) -> None:
         run_until(gateway.loop, lambda: gateway.pool.is_idle("middle"), "an idle worker")
         parent.say("worker middle is idle and can be stopped")
         gateway.wait_for_answers()
-        gateway.close()
 
 
 def _break_two(parent: Parent, gateway: Gateway) -> None:

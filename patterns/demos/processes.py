@@ -8,30 +8,46 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
-from types import TracebackType
-from typing import Final
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from typing import Final, TypeVar
 
 import zmq
 
+from patterns.request_reply import Replier
 from patterns.zeromq import interrupts
 from patterns.zeromq.reactor import Handler, Reactor
+from patterns.zeromq.service import Answer, Service
 from patterns.zeromq.sockets import make_socket
 
 FRAME_MAX_BYTES: Final = 8 << 20
 #: Maximum number of messages read from one socket per event loop iteration.
 QUANTUM: Final = 100
 _STDIN: Final = 0
+_Message = TypeVar("_Message")
 
 
-class Narrator:
-    """Prints a demo process's progress messages, prefixed with its name and the time since the start."""
+class DemoProcess:
+    """Makes a process's sockets, and prints its messages with its name and the time since the start."""
 
     def __init__(self, who: str, began: float, *, quiet: bool = False) -> None:
         self.who = who
         self.began = began
+        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._quiet = quiet
+
+    def bound(self, kind: int, endpoint: str) -> "zmq.Socket[bytes]":
+        socket = make_socket(self.context, kind, frame_max_bytes=FRAME_MAX_BYTES)
+        socket.bind(endpoint)
+        return socket
+
+    def connected(self, kind: int, endpoint: str) -> "zmq.Socket[bytes]":
+        socket = make_socket(self.context, kind, frame_max_bytes=FRAME_MAX_BYTES)
+        socket.connect(endpoint)
+        return socket
+
+    def service(self, endpoint: str, answer: Answer) -> Service:
+        return Service(self.bound(zmq.ROUTER, endpoint), Replier[bytes](), answer, lambda *_refused: None)
 
     def say(self, text: str) -> None:
         if self._quiet:
@@ -41,12 +57,11 @@ class Narrator:
         sys.stdout.flush()
 
 
-class Parent(Narrator):
-    """The main process of a demo. As a context manager, it kills all its children on exit."""
+class Parent(DemoProcess):
+    """The main process of a demo. As a context manager, it kills its children and closes its sockets."""
 
     def __init__(self, module: str, who: str, *, quiet: bool = False) -> None:
         super().__init__(who, time.monotonic(), quiet=quiet)
-        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._module = module
         self._ends = ExitStack()
         self.directory = self._ends.enter_context(interrupts.scratch("patterns-"))
@@ -55,12 +70,9 @@ class Parent(Narrator):
     def __enter__(self) -> "Parent":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         for process in self._processes.values():
             _end(process)
-        # Use destroy(), because sockets left open by an error would block term().
         self.context.destroy(linger=0)
         self._ends.close()
 
@@ -112,22 +124,8 @@ def _end(process: "subprocess.Popen[bytes]") -> None:
         process.stdin.close()
 
 
-class Child(Narrator):
+class Child(DemoProcess):
     """A child process of a demo. Its event loop stops when the parent exits."""
-
-    def __init__(self, who: str, began: float) -> None:
-        super().__init__(who, began)
-        self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-
-    def bound(self, kind: int, endpoint: str) -> "zmq.Socket[bytes]":
-        socket = make_socket(self.context, kind, frame_max_bytes=FRAME_MAX_BYTES)
-        socket.bind(endpoint)
-        return socket
-
-    def connected(self, kind: int, endpoint: str) -> "zmq.Socket[bytes]":
-        socket = make_socket(self.context, kind, frame_max_bytes=FRAME_MAX_BYTES)
-        socket.connect(endpoint)
-        return socket
 
     def reactor(
         self, wake_at: Callable[[], float | None], on_round: Callable[[float], None] = lambda _now: None
@@ -142,6 +140,25 @@ class Child(Narrator):
         loop = self.reactor(lambda: None)
         loop.add(socket, handler, QUANTUM)
         loop.run()
+
+    def reply_with(self, endpoint: str, reply_to: Callable[[memoryview], bytes | memoryview]) -> None:
+        """Reply to each request at once. A memoryview is sent as the data frame, without a copy."""
+
+        def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
+            if isinstance(reply := reply_to(body), bytes):
+                service.reply(peer, frame, reply)
+            else:
+                service.reply(peer, frame, b"", reply)
+
+        service = self.service(endpoint, answer)
+        self.serve(service.socket, service.drain)
+
+
+def received(receive: Callable[[int], _Message], limit: int) -> Iterator[_Message]:
+    """Yield up to `limit` of the messages that are waiting. `receive` is a method of their socket."""
+    with suppress(zmq.Again):
+        for _ in range(limit):
+            yield receive(zmq.NOBLOCK)
 
 
 def play(roles: dict[str, Callable[..., None]]) -> None:

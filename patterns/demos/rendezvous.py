@@ -7,14 +7,10 @@ killed instead: its keys are found on their second-ranked groups, and no other k
 from collections import Counter
 from typing import Final
 
-import zmq
-
 from patterns.demos.asking import Asker
 from patterns.demos.processes import Child, Parent, play, run_until
 from patterns.rendezvous import Rendezvous
-from patterns.request_reply import Replier
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
 
 KEYS: Final = [f"/page-{number}".encode() for number in range(300)]
 COPIES: Final = 2
@@ -25,14 +21,13 @@ def group(child: Child, endpoint: str) -> None:
     """Run a server that stores keys and reports whether it has a given key."""
     kept: set[bytes] = set()
 
-    def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
-        what, _, key = bytes(body).partition(b" ")
+    def answer(request: memoryview) -> bytes:
+        what, _, key = bytes(request).partition(b" ")
         if what == b"keep":
             kept.add(key)
-        service.reply(peer, frame, b"yes" if key in kept else b"no")
+        return b"yes" if key in kept else b"no"
 
-    service = Service(child.bound(zmq.ROUTER, endpoint), Replier[bytes](), answer, lambda *_refused: None)
-    child.serve(service.socket, service.drain)
+    child.reply_with(endpoint, answer)
 
 
 class Keeper:
@@ -94,7 +89,6 @@ def run(fault: bool) -> None:
             keeper.keep()
         found = keeper.ask(b"have", [(key, after[key]) for key in KEYS])
         parent.say(f"looked up each key on its highest-ranked group: {found['yes']} of {len(KEYS)} found")
-        keeper.asker.close()
 
 
 def shares(owners: dict[bytes, str]) -> str:

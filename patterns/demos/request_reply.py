@@ -11,9 +11,8 @@ import zmq
 
 from patterns.demos.asking import Asker
 from patterns.demos.processes import QUANTUM, Child, Parent, play, run_for, run_until
-from patterns.request_reply import Replier, request_id_of
+from patterns.request_reply import request_id_of
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
 
 
 def server(child: Child, endpoint: str) -> None:
@@ -28,16 +27,15 @@ def server(child: Child, endpoint: str) -> None:
             service.reply(peer, frame, b"done")
             return
         child.say(f"defers its reply to request {request_id_of(frame)}, {what!r}")
-        deferred.append((time.monotonic() + float(delay_s), replier.defer(peer, frame), what))
+        deferred.append((time.monotonic() + float(delay_s), service.replier.defer(peer, frame), what))
 
     def on_round(now: float) -> None:
         for entry in [entry for entry in deferred if entry[0] <= now]:
             deferred.remove(entry)
             child.say(f"answers {entry[2]!r}")
-            service.send(*replier.resolve(entry[1], b"done"))
+            service.send(*service.replier.resolve(entry[1], b"done"))
 
-    replier: Replier[bytes] = Replier()
-    service = Service(child.bound(zmq.ROUTER, endpoint), replier, answer, lambda *_refused: None)
+    service = child.service(endpoint, answer)
     loop = child.reactor(lambda: min((at for at, _, _ in deferred), default=None), on_round)
     loop.add(service.socket, service.drain, QUANTUM)
     loop.run()
@@ -80,7 +78,6 @@ def run(fault: bool) -> None:
         if fault:
             _lose_a_reply(parent, client)
             _get_a_late_reply(parent, client)
-        client.asker.close()
 
 
 def _lose_a_reply(parent: Parent, client: Client) -> None:

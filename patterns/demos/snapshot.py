@@ -16,10 +16,8 @@ import zmq
 
 from patterns.demos.asking import Asker
 from patterns.demos.processes import QUANTUM, Child, Parent, play, run_for, run_until
-from patterns.request_reply import Replier
 from patterns.snapshot import APPLY, LIVE, Feed, Follower
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
 
 PARTS: Final = 8
 ENTRIES: Final = 200
@@ -61,15 +59,10 @@ class Publisher:
         self._feed = Feed(pause_s=0.2)
         self._asker = Asker(child.context, self._answered, self._unanswered)
         self._change_at = time.monotonic()
-        socket = child.bound(zmq.ROUTER, endpoint)
-        self._service = Service(socket, Replier[bytes](), self._answer, lambda *_refused: None)
-        self._loop = child.reactor(lambda: self._change_at, self._round)
-        self._loop.add(socket, self._service.drain, QUANTUM)
-        self._asker.join(self._loop)
-
-    def run(self) -> None:
-        self._loop.run()
-        self._asker.close()
+        self._service = child.service(endpoint, self._answer)
+        self.loop = child.reactor(lambda: self._change_at, self._round)
+        self.loop.add(self._service.socket, self._service.drain, QUANTUM)
+        self._asker.join(self.loop)
 
     def _round(self, now: float) -> None:
         self._asker.expire(now)
@@ -111,7 +104,7 @@ class Publisher:
 
 
 def publisher(child: Child, endpoint: str, follower: str) -> None:
-    Publisher(child, endpoint, follower).run()
+    Publisher(child, endpoint, follower).loop.run()
 
 
 class Replica:
@@ -126,13 +119,8 @@ class Replica:
         self.endpoint = parent.endpoint("follower")
         self._parent = parent
         self._publisher = parent.endpoint("publisher")
-        self._waiting: list[list[Any]] = []
         self.asker = Asker(parent.context, self._on_reply, self._on_expired)
-        listener = Child("follower", parent.began)
-        self._service = Service(
-            listener.bound(zmq.ROUTER, self.endpoint), Replier[bytes](), self._updates, lambda *_refused: None
-        )
-        self._context = listener.context
+        self._service = parent.service(self.endpoint, self._updates)
         self.loop = Reactor(self.asker.requester.wake_at, self.asker.expire, longest_wait_s=0.1)
         self.loop.add(self._service.socket, self._service.drain, QUANTUM)
         self.asker.join(self.loop)
@@ -140,10 +128,6 @@ class Replica:
     def begin(self) -> None:
         self.follower.begin()
         self._ask(None)
-
-    def close(self) -> None:
-        self.asker.close()
-        self._context.destroy(linger=0)
 
     def ask_for_one_change(self, part: int) -> None:
         self.rests_at = None
@@ -201,7 +185,6 @@ def run(fault: bool) -> None:
             _damage(parent, replica)
         counters = dict(replica.follower.counters)
         parent.say(f"the replica ends in sync at update {replica.follower.applied}; counters: {counters}")
-        replica.close()
 
 
 def _follow(parent: Parent, replica: Replica, updates: int) -> None:

@@ -9,14 +9,10 @@ from hashlib import blake2b
 from random import Random
 from typing import Final
 
-import zmq
-
 from patterns.demos.asking import Asker
 from patterns.demos.processes import Child, Parent, play, run_until
-from patterns.request_reply import Replier
 from patterns.transfer import Transfer
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.service import Service
 
 SIZE_BYTES: Final = (24 << 20) - 1000
 CHUNK_BYTES: Final = 1 << 20
@@ -35,14 +31,13 @@ def large_object() -> bytes:
 def source(child: Child, endpoint: str) -> None:
     held = memoryview(large_object())
 
-    def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
+    def read(request: memoryview) -> memoryview:
         time.sleep(CHUNK_S)
-        offset, length = map(int, bytes(body).split())
-        service.reply(peer, frame, b"", held[offset : offset + length])
+        offset, length = map(int, bytes(request).split())
+        return held[offset : offset + length]
 
-    service = Service(child.bound(zmq.ROUTER, endpoint), Replier[bytes](), answer, lambda *_refused: None)
     child.say("holds the object")
-    child.serve(service.socket, service.drain)
+    child.reply_with(endpoint, read)
 
 
 class Fetch:
@@ -61,14 +56,11 @@ class Fetch:
         self._held: dict[int, bytes] = {}
         self._reported_bytes = 0
 
-    def begin(self) -> None:
-        self._ask()
-
     def _round(self, now: float) -> None:
         self.asker.expire(now)
-        self._ask()
+        self.ask()
 
-    def _ask(self) -> None:
+    def ask(self) -> None:
         for offset, length in self.transfer.ask():
             self.asked += 1
             # Tag the request with its source, so that a late failure is attributed to the right source.
@@ -101,7 +93,7 @@ def run(fault: bool) -> None:
         # Wait until both sources have generated the data, which can take longer than a chunk's timeout.
         fetch = Fetch(parent, ["first", "second"])
         _wait_for_sources(parent)
-        fetch.begin()
+        fetch.ask()
         if fault:
             run_until(fetch.loop, lambda: fetch.transfer.position > SIZE_BYTES // 2, "half of the transfer")
             parent.kill("first")
@@ -112,7 +104,6 @@ def run(fault: bool) -> None:
             f"{-(-SIZE_BYTES // CHUNK_BYTES)} chunks, {fetch.asked} requests, "
             f"peak of {fetch.most_bytes >> 20} MiB in flight or buffered (limit: {CREDIT_BYTES >> 20} MiB)"
         )
-        fetch.asker.close()
 
 
 def _wait_for_sources(parent: Parent) -> None:
