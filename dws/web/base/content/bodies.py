@@ -36,7 +36,9 @@ _VERIFIED_MAX: Final = 256 * MIB
 #: A fetch into the cache may use an old list of replicas: it looks the page up itself if the copy has moved.
 _REPLICAS_AGE_S: Final = 60.0
 #: A page is popular if it is read again within this time.
-_POPULAR_S: Final = 1.0
+_POPULAR_S: Final = 0.1
+#: Fresh memory for a larger page costs more than reading the page from the kernel's page cache again.
+_TINY_BYTES: Final = 16 * KIB
 
 
 class Bodies:
@@ -80,14 +82,16 @@ class Bodies:
     async def load(self, page: LocatedPage, compression: str) -> tuple[bytes, bool]:
         """Return a whole page, and True if this call fetched it from a web server, which counts the visit."""
         local, is_fetched, key = self.local, False, (page.digest, compression)
-        if local is not None and not (compression or page.read_at) and page.size <= PAGE_MAX:
-            # The operating system caches the local disk, so a page gets a copy here only on its second read.
-            page.read_at = monotonic()
-            if (body := await local.body(page.record)) is not None:
+        if not (compression or key in self._bodies):
+            # Most pages are not read again, so a page is cached on its second read. That copy keeps its site
+            # up while the web server is away.
+            page.host_reads += 1
+            if local is not None and page.host_reads == 1 and page.size <= PAGE_MAX:
+                body, local = await local.body(page.record), None
+            else:
+                body = self.from_host(page, must_keep=page.host_reads == 2)
+            if body is not None:
                 return body, False
-            local = None
-        if not (compression or key in self._bodies) and (body := self.from_host(page)) is not None:
-            return body, False
 
         async def produce() -> tuple[bytes, int]:
             nonlocal is_fetched
@@ -103,15 +107,12 @@ class Bodies:
 
         return await self._bodies.load(key, produce), is_fetched
 
-    def from_host(self, page: LocatedPage) -> bytes | None:
-        """Return a small page from the files of this host's web servers, or None if one must be asked."""
+    def from_host(self, page: LocatedPage, *, must_keep: bool = False) -> bytes | None:
+        """Read a small page that is not cached from this host's files. Return None if that is impossible."""
         if (body := self._segments.read(page)) is None:
             return None
-        # Cache a page on its first read, so that it is served while the web server restarts. Once it has
-        # been evicted, cache it again only if it is popular.
-        is_kept = (now := monotonic()) < page.read_at + _POPULAR_S or not page.read_at
-        if is_kept and (key := (page.digest, "")) not in self._bodies:
-            self._bodies.put(key, body, len(body))
+        if (now := monotonic()) < page.read_at + _POPULAR_S or must_keep or page.size <= _TINY_BYTES:
+            self._bodies.put((page.digest, ""), body, len(body))
         page.read_at = now
         return body
 

@@ -36,6 +36,7 @@ from dws.web.s3.wire.storage_classes import class_of
 from dws.web.s3.wire.tags import TAG_COUNT
 from dws.web.s3.wire.version_ids import LATEST, VERSION_ID
 from dws.web.s3.wire.xml import element, fields
+from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
@@ -110,49 +111,35 @@ class ObjectReader:
     ) -> None:
         """Send an object. `page` is None if the version has not been located yet."""
         result, headers = _select(request, record, whole, page.restored_at if page else 0.0)
-        link = self._storage.link
         if request.method == "HEAD" or result.start == result.end:
-            request.respond(result.status, headers)
-        elif page is not None:
-            await self._send(request, page, result, headers)
-        elif self._fits_memory(own := unlocated(record, [*link.calls.directory.servers])) and (
-            body := self._bodies.from_host(own)
-        ):
-            await self._send(request, own, result, headers, body)
+            return request.respond(result.status, headers)
+        link, bodies, exchange = self._storage.link, self._bodies, request.exchange
+        own = page or unlocated(record, [*link.calls.directory.servers])
+        is_cheap = bodies.is_cheap(own, "")
+        fits = is_cheap or (own.size <= PAGE_MAX and bodies.can_pin(own, ""))
+        body = (bodies.cached(own, "") or bodies.from_host(own)) if fits else None
+        if body is None and page is None:
+            async with open_span(link, Span(own.name, own.version, result.start, result.end)) as download:
+                await download.send(exchange, result.status, headers)
+        elif is_cheap:
+            await self._send_from_memory(exchange, own, result, headers, body)
+        elif fits:
+            with bodies.pinned(own, ""):
+                await self._send_from_memory(exchange, own, result, headers, body)
+                await exchange.connection.writer.drained()
         else:
-            span = Span(record.name, record.version, result.start, result.end)
-            async with open_span(link, span) as download:
-                await download.send(request.exchange, result.status, headers)
-
-    def _fits_memory(self, page: LocatedPage) -> bool:
-        return self._bodies.is_cheap(page, "") or (page.size <= PAGE_MAX and self._bodies.can_pin(page, ""))
-
-    async def _send(
-        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers,
-        body: bytes | None = None,
-    ) -> None:  # fmt: skip
-        """Send a page. `body` is its content, if the caller has read it."""
-        bodies, connection = self._bodies, request.exchange.connection
-        if bodies.is_cheap(page, ""):
-            await self._send_from_memory(request, page, result, headers, body)
-        elif self._fits_memory(page):
-            with bodies.pinned(page, ""):
-                await self._send_from_memory(request, page, result, headers, body)
-                await connection.writer.drained()
-        else:
-            with await bodies.open(page, result.start, result.end) as download:
-                await download.send(request.exchange, result.status, headers)
+            with await bodies.open(own, result.start, result.end) as download:
+                await download.send(exchange, result.status, headers)
 
     async def _send_from_memory(
-        self, request: S3Request, page: LocatedPage, result: ConditionResult, headers: Headers,
+        self, exchange: Exchange, page: LocatedPage, result: ConditionResult, headers: Headers,
         body: bytes | None,
     ) -> None:  # fmt: skip
-        body, is_fetched = self._bodies.cached(page, "") or body, False
-        if body is None:
-            body, is_fetched = await self._bodies.load(page, "")
+        """Send a page. `body` is its content, unless that must be fetched."""
+        body, is_fetched = (body, False) if body else await self._bodies.load(page, "")
         if not is_fetched and page.holders and (tally := self._reporters.tally_for(page.holders[0])):
             tally.visit(page.name, 1, result.end - result.start)
-        request.exchange.response_bytes(result.status, headers, memoryview(body)[result.start : result.end])
+        exchange.response_bytes(result.status, headers, memoryview(body)[result.start : result.end])
 
 
 def _select(

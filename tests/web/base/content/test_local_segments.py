@@ -126,6 +126,9 @@ def test_segment_is_closed_when_it_is_no_longer_in_use(local, data, servers, is_
             segment.unlink()
     else:
         servers.clear()
-    local.tick(20.0)
+        local.tick(15.0)
+        local.tick(40.0)
+        assert local.read(page("/0")), "the server may only be restarting"
+    local.tick(50.0)
     assert psutil.Process().num_fds() == before - (1 if is_deleted else 2)
     assert local.read(page("/0")) is None
