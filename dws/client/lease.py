@@ -35,6 +35,9 @@ _IDLE_PER_CHANGE_S: Final = 1.0
 _LOOKUP_EARNS_S: Final = 0.1
 _CHANGE_COSTS_S: Final = 1.6
 _EARNED_MAX_S: Final = 4.0
+#: A burst of lookups that follows a pause starts with credit, so that it takes the lease at its fourth.
+_PAUSE_S: Final = 0.25
+_HEAD_START_S: Final = 1.29
 #: The retry backoff after a failure, and after a permanent refusal.
 _RETRY_S: Final = 0.5
 _REFUSED_RETRY_S: Final = 60.0
@@ -60,7 +63,7 @@ class Lease:
         """The changes whose names were not reported, or were evicted."""
         self.until = -inf
         self._read_at = -inf
-        self._earned_until = -inf
+        self._earned_until = self._looked_up_at = -inf
         self._is_earned = False
         self._counted: Mark | None = None
         self._retry_at = -inf
@@ -95,9 +98,12 @@ class Lease:
 
     def count_lookup(self, now: float) -> None:
         """Note a lookup that a lease may save. The lease is kept while these far outnumber changes."""
+        if now > max(self._earned_until, self._looked_up_at + _PAUSE_S):
+            # The changes during the pause say nothing about those that will accompany this burst.
+            self._earned_until, self._is_earned, self._counted = now + _HEAD_START_S, False, None
         earned_s = min(max(0.0, self._earned_until - now) + _LOOKUP_EARNS_S, _EARNED_MAX_S)
         self._is_earned = earned_s >= _CHANGE_COSTS_S or (self._is_earned and now < self._earned_until)
-        self._earned_until = now + earned_s
+        self._earned_until, self._looked_up_at = now + earned_s, now
 
     def count_changes(self, mark: Mark) -> None:
         """Note a state that the balancer has reached."""

@@ -84,7 +84,19 @@ def test_lease_is_taken_only_for_frequent_lookups_and_rare_writes(lookups_per_wr
         reads.locate(("/b/a",), number * gap_s)
         holds.append(lease.poll(number * gap_s))
         reads.learn(reply(number // lookups_per_write))
-    assert any(holds) == is_taken
+        if holds[-1]:
+            lease.answered(Held(Mark(START, number // lookups_per_write, 0), [], 1.0), number * gap_s)
+    assert any(hold and hold.lease_s for hold in holds[40:]) == is_taken
+
+
+def test_burst_after_a_pause_takes_the_lease_at_its_fourth_lookup_despite_earlier_writes():
+    reads, holds = LocalReads(lease := Lease(bytes(16))), []
+    reads.learn(reply(1))
+    for number in range(4):
+        reads.locate(("/b/a",), number * 0.001)
+        holds.append(bool(lease.poll(number * 0.001)))
+        reads.learn(reply(1_000))
+    assert holds == [False, False, False, True]
 
 
 def test_lease_that_lookups_have_earned_is_returned_after_three_writes():
