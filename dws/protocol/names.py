@@ -7,6 +7,7 @@ A name may contain control characters other than NUL, as an S3 key may. The name
 as those of buckets, sites and grants, may not.
 """
 
+import re
 import struct
 from collections.abc import Iterator
 from typing import Final
@@ -23,6 +24,7 @@ MASK_64: Final = (1 << 64) - 1
 _SUMS: Final = struct.Struct(f">{MANIFEST_BUCKETS}Q")
 _unpack_tail: Final = struct.Struct(">Q").unpack_from
 _GOLDEN: Final = 0x9E3779B97F4A7C15
+_BAD_SEGMENT: Final = re.compile(r"/(\.{0,2})(?:/|\Z)")
 
 #: Page names below this prefix are rejected, apart from the internal prefixes that follow.
 RESERVED_PREFIX: Final = "/_dws/"
@@ -103,11 +105,8 @@ def name_error(name: str) -> str | None:
         return f"{RESERVED_PREFIX} is reserved"
     if name == "/":
         return "must have at least one path segment"
-    for segment in name[1:].split("/"):
-        if segment == "":
-            return "has an empty segment"
-        if segment in (".", ".."):
-            return f"has a {segment!r} segment"
+    if found := _BAD_SEGMENT.search(name):
+        return f"has a {found[1]!r} segment" if found[1] else "has an empty segment"
     return None
 
 

@@ -124,6 +124,11 @@ class SiteView:
         return self._choice(self._name) is not None
 
     @property
+    def has_releases(self) -> bool:
+        """True if `dws deploy` has been used in any folder above the located pages."""
+        return bool(self._choices)
+
+    @property
     def is_replaced(self) -> bool:
         """True if the request gets a release that another one has replaced."""
         for choice in self._choices.values():

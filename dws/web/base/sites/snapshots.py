@@ -97,6 +97,10 @@ class Snapshot(Struct, frozen=True):
         return self.index.size_bytes + parsed + _NAME_BYTES * names
 
 
+#: A snapshot, and the lookups which prove that it is current for a name.
+CurrentSite = tuple[Snapshot, list[Lookup]]
+
+
 class Snapshots:
     """The snapshots of one process, by the prefix of a host's pages and the folder of a site."""
 
@@ -110,7 +114,7 @@ class Snapshots:
         view.snapshots = self
         return view
 
-    def find(self, config: ClusterConfig, root: str, name: str) -> tuple[Snapshot, list[Lookup]] | None:
+    def find(self, config: ClusterConfig, root: str, name: str) -> CurrentSite | None:
         """Return the current snapshot of the innermost site that contains `name`, and the proof of that."""
         folder, states = name, []
         while (snapshot := self._cached.get((root, folder))) is None:

@@ -51,6 +51,7 @@ from dws.web.base.content.encodings import accepted_encodings
 from dws.web.base.content.reasons import explain, internal_reason, known_bucket, note_fault, refuse, s3_hint
 from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_of
 from dws.web.base.link import ClusterLink
+from dws.web.base.sites.snapshots import CurrentSite
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.proxy.guard_checks import GuardChecks, is_meant_for
 from dws.web.proxy.header_rules import DomainHeaders, filled
@@ -433,19 +434,20 @@ class Pipeline:
         self, request: Exchange, table: RouteTable, key: RouteKey, cached: Route | None
     ) -> tuple[RouteKey, Route]:
         """Return the route, with its key, for a request that has no current one under its own key."""
-        if other := self.resolver.stand_in(table, key):
+        site = self.resolver.site_of(table, key)
+        if site and (other := self.resolver.stand_in(table, key, site[0])):
             if (route := self._routes.get(other)) is None or not self._is_current(route):
-                route = await self._new_route(table, other)
+                route = await self._new_route(table, other, self.resolver.site_of(table, other))
             if route.is_missing and not route.is_private:
                 return other, route
         if cached is not None and await self._may_serve_stale(request, cached):
             return key, cached
-        return key, await self._new_route(table, key)
+        return key, await self._new_route(table, key, site)
 
-    async def _new_route(self, table: RouteTable, key: RouteKey) -> Route:
+    async def _new_route(self, table: RouteTable, key: RouteKey, site: CurrentSite | None) -> Route:
         if table.has_folder:
             self._lease.request()
-        route = await self.resolver.resolve(table, key)
+        route = await self.resolver.resolve(table, key, site)
         if route.is_missing and hash(key) not in self._missed:
             # Most such URLs are a crawler's guesses, which never come again and must not evict anything.
             self._missed.put(hash(key), True, 0)

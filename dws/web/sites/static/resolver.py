@@ -5,19 +5,21 @@ credentials, so its result holds for every client. The query string has no speci
 """
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from dws.access.basic_auth import AuthFiles
 from dws.access.password_settings import passwords_for
-from dws.access.site_rules import NO_RULES, Redirect
+from dws.access.site_rules import NO_RULES, Redirect, Rules
 from dws.access.visibility import visibility
-from dws.client.lookup import LocatedPage
+from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import Unreachable
 from dws.primitives.cache import Section
 from dws.protocol.addresses import url_path
 from dws.protocol.namespace import kind_of
 from dws.protocol.urls import (
+    HEADERS,
     INDEX,
     NOT_FOUND_DEPTH,
     VERSIONS,
@@ -50,12 +52,13 @@ from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor, is_navig
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import render_listing
 from dws.web.base.sites.site_view import Found, SiteView
+from dws.web.base.sites.snapshots import CurrentSite, Snapshot
 from dws.web.proxy.header_rules import DomainHeaders, header_rules
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, NOSNIFF, Headers, response_head
 from dws.web.sites.apps.router import AppRouter
 from dws.web.sites.static.attribution import assign_site
-from dws.web.sites.static.routes import UNCACHEABLE, PageTarget, Reply, Route, RouteKey, Target
+from dws.web.sites.static.routes import UNCACHEABLE, PageTarget, Reply, Route, RouteKey, Target, lookups_bytes
 from dws.web.sites.static.site_reader import LiveRules, SiteReader
 
 _NO_FILE: Final = "no file matches this URL"
@@ -74,6 +77,15 @@ _TABLE_BYTES: Final = 600
 _ENTRY_BYTES: Final = 300
 #: The share of the cache that remembers served versions. They are rarely read, so any scan would evict them.
 _SERVED_SHARE: Final = 1 / 16
+
+
+class _Folder(NamedTuple):
+    """What the files in and above a folder decide for all of its pages."""
+
+    has_releases: bool
+    rules: Rules
+    auth: AuthFiles
+    lookups: list[Lookup]
 
 
 class Resolver:
@@ -100,6 +112,7 @@ class Resolver:
         self._tables: Section[str, RouteTable] = Section(link.cache)
         self._compiled_from = (link.watch.config, apps.backends)
         self._live_rules: LiveRules = Section(link.cache)
+        self._folders: Section[tuple[str, str, int], _Folder] = Section(link.cache)
         own_cache = link.cache.split_off(_SERVED_SHARE if link.bodies.local is not None else 0.0)
         self._served_publicly: Section[tuple[str, int], LocatedPage] = Section(own_cache)
         """The page versions that this web server has served without a password or token."""
@@ -121,12 +134,18 @@ class Resolver:
             self._tables.put(host, table, _TABLE_BYTES + len(host) + _ENTRY_BYTES * entries)
         return table
 
-    async def resolve(self, table: RouteTable, key: RouteKey) -> Route:
-        """Return the route of a request that `table.is_for_site` accepts."""
+    def site_of(self, table: RouteTable, key: RouteKey) -> CurrentSite | None:
+        """Return the snapshot of the deployed site that has a URL on a domain, if there is one."""
+        if not (key.host and table.has_folder):
+            return None
+        return self._link.snapshots.find(table.config, key.root, name_of(key.root + key.path))
+
+    async def resolve(self, table: RouteTable, key: RouteKey, site: CurrentSite | None = None) -> Route:
+        """Return the route of a request that `table.is_for_site` accepts. `site` is from `site_of`."""
         if key.path.startswith(VERSIONS) and not key.host:
             route = await self._version_url(key.path)
-        elif released := await self._released_route(table, key):
-            route = released
+        elif direct := await self._file_route(table, key, site):
+            route = direct
         else:
             reader = SiteReader(self._link, self._live_rules, table, key)
             found = await reader.answer(match(table, key, listings=self._listings))
@@ -141,15 +160,40 @@ class Resolver:
         assign_site(table, key.path, route)
         return route
 
-    async def _released_route(self, table: RouteTable, key: RouteKey) -> Route | None:
-        """Return the route of a deployed file on a domain, if no guard, rule or backend concerns its URL."""
-        link, name = self._link, name_of(key.root + key.path)
-        if not (key.host and table.has_folder) or rules_at(table, key.path):
+    async def _file_route(self, table: RouteTable, key: RouteKey, site: CurrentSite | None) -> Route | None:
+        """Return the route of the file that a URL names, if no guard, rule or backend concerns the URL."""
+        name = name_of(key.root + key.path)
+        if not table.has_folder or is_rules_file(name) or rules_at(table, key.path):
             return None
-        if (current := link.snapshots.find(table.config, key.root, name)) is None:
+        return await (self._released(table, key, name, *site) if site else self._stored(table, key, name))
+
+    async def _stored(self, table: RouteTable, key: RouteKey, name: str) -> Route | None:
+        """Find a file that belongs to no release in the host's catalog.
+
+        A request to the balancer could be wasted, so without that catalog the matcher asks about all names.
+        """
+        link, folder = self._link, (key.root, name.rpartition("/")[0], key.config_generation)
+        lookup = link.lookups.local.locate((name,), True) if link.lookups.local else None
+        if lookup is None or (page := lookup.pages.get(name)) is None:
             return None
-        site, lookups = current
-        if not site.index.may_have(name) or any(map(is_rules_file, (name, *site.index.special_files(name)))):
+        if (known := self._folders.get(folder)) is None or not link.lease.covers(known.lookups):
+            view = SiteView(link.lookups, link.site_files, table.config, NEW_VISITOR, key.root, name)
+            found = await view.locate([f"{folder[1]}/{HEADERS}"])
+            known = _Folder(view.has_releases, await view.rules(found), found.auth, view.lookups)
+            self._folders.put(folder, known, _PAGE_BYTES + lookups_bytes(view.lookups))
+            # The page and its passwords must be current at the same moment.
+            if not link.lease.covers([lookup, *known.lookups]):
+                return None
+        if known.has_releases or not is_left_to_files(table, key, known.rules, known.auth, page_exists=True):
+            return None
+        target = PageTarget(page, name, known.rules, known.auth, may_redirect=not key.host)
+        return Route(target, (), [lookup, *known.lookups])
+
+    async def _released(
+        self, table: RouteTable, key: RouteKey, name: str, site: Snapshot, lookups: list[Lookup]
+    ) -> Route | None:
+        link = self._link
+        if not site.index.may_have(name) or any(map(is_rules_file, site.index.special_files(name))):
             return None
         if not is_left_to_files(table, key, site.rules, site.found.auth, page_exists=True):
             return None
@@ -161,17 +205,14 @@ class Resolver:
         target = PageTarget(page, name, site.rules, site.found.auth, released)
         return Route(target, (), lookups, site.expires_at)
 
-    def stand_in(self, table: RouteTable, key: RouteKey) -> RouteKey | None:
+    def stand_in(self, table: RouteTable, key: RouteKey, site: Snapshot) -> RouteKey | None:
         """Return the key of a fixed URL in the same deployed site, if a URL on a domain is simply missing.
 
         If the fixed URL is missing and public too, its route serves both. So a crawler needs no new routes.
         """
-        if not (key.host and table.has_folder) or self._listings or (table.domain and table.domain.listings):
+        if self._listings or (table.domain and table.domain.listings):
             return None
         path, visitor, name = key.path, key.visitor, name_of(key.root + key.path)
-        if (current := self._link.snapshots.find(table.config, key.root, name)) is None:
-            return None
-        site = current[0]
         # The URL `a/` of an inner site may lead to the outer site's `a.html`.
         if site.index.may_have(name) or name == site.folder + INDEX or site.other_releases(visitor, name):
             return None

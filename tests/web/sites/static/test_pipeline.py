@@ -25,10 +25,12 @@ from dws.auth.tokens import Grant, issue
 from dws.protocol import messages
 from dws.protocol.limits import CACHE_BYTES
 from dws.protocol.messages import Fetch, Locate, Read, Stat, Visits
+from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.processes import AccessLogSettings
 from dws.sdk.transport import asyncio_rpc
 from dws.web.base.auth import password_checks
 from dws.web.base.content import bodies
+from dws.web.base.host_catalog import HostCatalog
 from dws.web.base.link import ClusterLink
 from dws.web.base.metrics.request_counts import RequestCounts
 from dws.web.base.sites.site_view import SiteView
@@ -99,6 +101,18 @@ class Bench:
         service = HttpService(gateway, link.loop)
         self.gateways.append((gateway, service))
         return self.requester(service)
+
+    def use_catalog(self) -> Callable[[list[str]], Awaitable[None]]:
+        """Let the last gateway read the catalog. Return a function that waits until it answers for names."""
+        link = self.gateways[-1][0].link
+        local = link.lookups.local = HostCatalog(None, link)
+        local._file._find = lambda: self.cluster.directory / "balancer" / CATALOG_NAME
+
+        async def wait_for(names: list[str]) -> None:
+            while link.lease.request() or local.locate(tuple(names), False) is None:
+                await asyncio.sleep(0.02)
+
+        return wait_for
 
     def requester(self, service: HttpService) -> Callable[..., Awaitable[Response]]:
         async def request(target: str, *fields: str, method: str = "GET", host: str = "h") -> Response:
@@ -435,11 +449,14 @@ def test_gateways_with_and_without_a_cache_answer_identically(
 
     async def story(bench: Bench) -> None:
         options = {"sites": {"mapped": site}, "listings": seed >= 2}
-        uncached, *_ = gateways = [bench.gateway(size, **options) for size in (0, 100_000, CACHE_BYTES)]
+        sizes = (0, 100_000, CACHE_BYTES, CACHE_BYTES)
+        uncached, *_ = gateways = [bench.gateway(size, **options) for size in sizes]
+        catalog = bench.use_catalog()
         grant = Grant(write=(), read=(f"{site}/private/",), until=time.time() + 3600)
         token = issue(grant, Keyring(bench.keys).secrets()[0])
         for step in range(12):
             await change(bench, step)
+            await catalog([f"{site}/{name}" for name in NAMES])
             for path in rng.choices(rng.sample(PATHS, 12), k=25 if seed % 2 else 60):
                 host, method = rng.choice(["mapped", "mapped", "h"]), rng.choice(["GET", "GET", "HEAD"])
                 target = f"{site * (host == 'h')}/{path}{rng.choice(['', '', '', '?id=d.txt'])}"
@@ -454,9 +471,43 @@ def test_gateways_with_and_without_a_cache_answer_identically(
                     values += filter(None, [before.header(name).partition("; ")[0]])
         routes = [len(gateway.pipeline._routes) for gateway, _ in bench.gateways]
         assert 0 == routes[0] < routes[1] < routes[2]
+        assert bench.gateways[-1][0].pipeline.resolver._folders
 
     play(story)
     assert statuses.keys() >= {200, 206, 302, 304, 401, 404} and not statuses.keys() & {500, 503}, statuses
+
+
+def test_what_a_host_knows_of_a_folder_gives_way_to_passwords_rules_and_releases(
+    play: Any, tmp_path: Path
+) -> None:
+    names = [f"/known/in/{number}.png" for number in range(40)]
+    (tmp_path / "index.html").write_bytes(b"home")
+
+    async def story(bench: Bench) -> None:
+        await bench.client.create_bucket("known", public=True, is_site=True)
+        await bench.client.put(dict.fromkeys(names, b"image"))
+        get, catalog, unvisited = bench.gateway(sites={"h": "/known"}), bench.use_catalog(), iter(names)
+
+        async def first_visit() -> Response:
+            await catalog(names)
+            return await get(next(unvisited).removeprefix("/known"), "Sec-Fetch-Dest: document")
+
+        while not bench.gateways[0][0].pipeline.resolver._folders:
+            assert (await first_visit()).body == b"image"
+        for file, text, status, header in [
+            ("in/_headers", PASSWORD, 401, ""),
+            ("_headers", b"/in/*\n  X-All: 1", 200, "1"),
+            ("_redirects", b"/in/* /elsewhere 302!", 302, ""),
+        ]:
+            await bench.client.put({f"/known/{file}": text})
+            for response in [await first_visit() for _ in range(2)]:
+                assert (response.status, response.header("x-all")) == (status, header)
+            await bench.client.remove([f"/known/{file}"])
+            assert (await first_visit()).status == 200
+        await bench.deploy(tmp_path, "/known")
+        assert [(await first_visit()).status for _ in range(2)] == [404, 404]
+
+    play(story)
 
 
 def test_front_ends_share_one_link_and_its_cache(play: Any, sent: list[object]) -> None:
