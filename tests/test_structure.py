@@ -52,7 +52,7 @@ PURE_IN_IO_PACKAGES = (
     "dws.host.overview.survival", "dws.deploy.rule_files", "dws.host.joining.host_list",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
-    "patterns.easy.feed", "dws.web.sites.apps.dispatcher", "dws.web.proxy.pace",
+    "patterns.easy.feed", "dws.web.sites.apps.dispatcher",
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
     "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",

@@ -8,9 +8,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from dws.protocol.app_streams import PART_MIN_BYTES
+from dws.protocol.app_streams import PART_MAX_BYTES, PART_MIN_BYTES
 from dws.protocol.limits import KIB, MIB
-from dws.web.proxy.pace import Pace
 from dws.web.server.bodies import BodyLimits
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
@@ -25,6 +24,12 @@ _QUEUED_BYTES: Final = 32 * KIB
 _PARTS_IN_FLIGHT: Final = 4
 #: This is enough for the fast bodies that one core can move. More would only be held by those that stalled.
 _BUFFERS_MAX_BYTES: Final = 16 * MIB
+#: Parts grow with the bytes by which a body is ahead of this speed.
+_FAST_BYTES_S: Final = MIB
+#: A slow visitor's socket accepts bursts of a MiB, so parts grow this much more slowly after a wait.
+_CAUTION: Final = 64
+#: A part that takes this long shows that the visitor or the app is slow.
+_WAIT_S: Final = 0.25
 
 
 class AppMemory:
@@ -49,16 +54,26 @@ class AppMemory:
 
 
 class PartSize:
-    """The size of one body's next part: as large as the body's speed justifies and `claim` can cover."""
+    """The size of one body's next part: as large as the body's speed justifies and `claim` can cover.
+
+    Large parts save CPU time, but a slow visitor would keep them in memory for seconds.
+    """
 
     def __init__(self, claim: Claim) -> None:
         self.size_bytes = PART_MIN_BYTES
         self._claim = claim
-        self._pace = Pace(monotonic())
+        self._moved_at = monotonic()
+        self._lead_bytes = 0
+        self._caution = 1
 
     def moved(self, size_bytes: int) -> None:
         """Record that a part has left this process's memory."""
-        wanted_bytes = self._pace.moved(size_bytes, monotonic())
+        now = monotonic()
+        took_s, self._moved_at = now - self._moved_at, now
+        self._lead_bytes = max(0, self._lead_bytes + size_bytes - int(took_s * _FAST_BYTES_S))
+        if took_s >= _WAIT_S:
+            self._caution, self._lead_bytes = _CAUTION, 0
+        wanted_bytes = max(PART_MIN_BYTES, min(self._lead_bytes // self._caution, PART_MAX_BYTES))
         if wanted_bytes != self.size_bytes:
             self._claim.release()
             while wanted_bytes > PART_MIN_BYTES and not self._claim.try_add(_PARTS_IN_FLIGHT * wanted_bytes):

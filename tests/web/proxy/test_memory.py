@@ -1,10 +1,11 @@
 """The size of a body's parts, by its speed and by the memory that is left."""
 
+from itertools import accumulate
+
 import pytest
 
 from dws.protocol.limits import KIB, MIB
 from dws.web.proxy.memory import PartSize
-from dws.web.proxy.pace import Pace
 from dws.web.server.budget import Claim, SharedBudget
 
 
@@ -18,10 +19,13 @@ from dws.web.server.budget import Claim, SharedBudget
         pytest.param([(16, 45)] + [(64, 0.001)] * 300, 256, id="fast again after a pause"),
     ],
 )
-def test_part_size_follows_the_speed(moves: list[tuple[int, float]], part_kib: int) -> None:
-    pace, now = Pace(0.0), 0.0
-    sizes = [pace.moved(size_kib * KIB, now := now + took_s) for size_kib, took_s in moves]
-    assert sizes[-1] == part_kib * KIB
+def test_part_size_follows_the_speed(moves, part_kib, monkeypatch):
+    times = accumulate((took_s for _, took_s in moves), initial=0.0)
+    monkeypatch.setattr("dws.web.proxy.memory.monotonic", times.__next__)
+    size = PartSize(Claim(SharedBudget(16 * MIB, "full")))
+    for size_kib, _ in moves:
+        size.moved(size_kib * KIB)
+    assert size.size_bytes == part_kib * KIB
 
 
 def test_fast_bodies_get_smaller_parts_when_memory_runs_out(monkeypatch: pytest.MonkeyPatch) -> None:
