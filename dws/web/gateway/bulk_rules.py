@@ -3,6 +3,8 @@
 This is only scheduling. In every process, router.py chooses the front end for each request.
 """
 
+from functools import lru_cache
+
 from dws.client.tunnel import PATH as TUNNEL
 from dws.protocol.public_names import is_local_name, is_reserved_host
 from dws.protocol.urls import REPORTS
@@ -20,6 +22,7 @@ def bulk_rules(settings: CombinedSettings) -> dict[str, BulkRule]:
         # Without a name in DNS, people also view their sites at the gateway's own name.
         visited = settings.site_hosts if is_local_name(settings.hostname) else settings.visitor_hosts
 
+        @lru_cache(64)
         def is_bulk(opening: Opening) -> bool:
             host = opening.host
             if opening.path in (TUNNEL, *REPORTS):

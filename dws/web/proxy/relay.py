@@ -96,14 +96,11 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
 
 async def _home_status(proxy: Proxy, upstream: ProxyUpstream, connect: Connect) -> int:
     """Return the status with which an upstream answers a request for the proxy's own path, or 0."""
-    target = _home_of(proxy)
-    try:
-        head = _probe_head(proxy, upstream, target)
-        connection = await connect(proxy, upstream)
-    except (HttpError, NotConnected):
-        return 0
-    with closing(connection):
-        return (await _ask(connection, head, target, min(proxy.timeout_s, _CHECK_TIMEOUT_S)))[0]
+    with suppress(HttpError, NotConnected):
+        head = _probe_head(proxy, upstream, target := _home_of(proxy))
+        with closing(await connect(proxy, upstream)) as connection:
+            return (await _ask(connection, head, target, min(proxy.timeout_s, _CHECK_TIMEOUT_S)))[0]
+    return 0
 
 
 def _home_of(proxy: Proxy) -> str:

@@ -210,8 +210,7 @@ async def serve_http(
     gc.freeze()
     gc.set_threshold(_COLLECT_EVERY)
     try:
-        intake = _Intake(loop, services.values(), bulk)
-        acceptors = [_Acceptor(loop, *each, intake) for each in services.items()]
+        intake = _Intake(loop, services, bulk)
         while not ended.is_set():
             intake.tick()
             for each in services.values():
@@ -220,8 +219,7 @@ async def serve_http(
                 reloader.tick()
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), _TICK_S)
-        for acceptor in acceptors:
-            acceptor.close()
+        intake.close_listeners()
         grace_s = _GRACE_S
         if is_replaced():
             grace_s = DRAIN_S
@@ -296,37 +294,42 @@ def _end(connections: Iterable[Connection]) -> None:
 
 
 class _Intake:
-    """Passes the accepted sockets of all ports to the bulk worker or to their services, and counts them."""
+    """Accepts the connections of all ports, and passes them to the bulk worker or to their services.
+
+    It pauses at the connection limit, which asyncio's own server cannot do.
+    """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, services: Iterable[HttpService], bulk: BulkWorker | None
-    ) -> None:
+        self, loop: asyncio.AbstractEventLoop, services: dict[socket.socket, HttpService],
+        bulk: BulkWorker | None,
+    ) -> None:  # fmt: skip
         self._loop = loop
-        self._services = list(services)
+        self._services = services
         self._bulk = bulk
         self._limit = _connections_max()
         self._opening: set[socket.socket] = set()
+        self._resuming = {it: loop.call_soon(self._resume, it) for it in services}
 
-    def is_full(self) -> bool:
-        return self._count() >= self._limit
+    def close_listeners(self) -> None:
+        for listener, resuming in self._resuming.items():
+            resuming.cancel()
+            self._loop.remove_reader(listener.fileno())
+            listener.close()
 
     def _count(self) -> int:
-        return sum(len(each.connections) for each in self._services) + len(self._opening)
-
-    def add(self, service: HttpService, client: socket.socket, peer: Peer, *, is_new: bool = True) -> None:
-        run_eagerly(self._open(service, client, peer, is_new))
+        return sum([len(each.connections) for each in self._services.values()]) + len(self._opening)
 
     def tick(self) -> None:
         if self._bulk is not None:
-            by_label = {each.label: each for each in self._services}
+            by_label = {each.label: each for each in self._services.values()}
             for label, client, peer in self._bulk.tick():
-                self.add(by_label[label], client, peer, is_new=False)
+                run_eagerly(self._open(by_label[label], client, peer, is_new=False))
 
     async def answer_last_requests(self) -> None:
         """Let busy clients move to a new connection. Closing theirs would fail a request on its way."""
         deadline = self._loop.time() + _LAST_REQUEST_S
         while self._count() and self._loop.time() < deadline:
-            for service in self._services:
+            for service in self._services.values():
                 for connection in service.connections:
                     connection.end_keep_alive()
             await asyncio.sleep(_GRACE_TICK_S)
@@ -337,7 +340,7 @@ class _Intake:
         while self._opening:
             await asyncio.sleep(_GRACE_TICK_S)
 
-    async def _open(self, service: HttpService, client: socket.socket, peer: Peer, is_new: bool) -> None:
+    async def _open(self, service: HttpService, client: socket.socket, peer: Peer, *, is_new: bool) -> None:
         self._opening.add(client)
         try:
             if is_new and self._bulk is not None and await self._bulk.offer(service.label, client, peer):
@@ -350,46 +353,25 @@ class _Intake:
         finally:
             self._opening.remove(client)
 
+    def _resume(self, listener: socket.socket) -> None:
+        self._loop.add_reader(listener.fileno(), self._accept, listener)
 
-class _Acceptor:
-    """An accept loop that pauses at the connection limit, which asyncio's own server cannot do."""
-
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: HttpService, intake: _Intake
-    ) -> None:
-        self._loop = loop
-        self._listener = listener
-        self._service = service
-        self._intake = intake
-        self._resuming = loop.call_soon(self._resume)
-
-    def close(self) -> None:
-        self._resuming.cancel()
-        self._loop.remove_reader(self._listener.fileno())
-        self._listener.close()
-
-    def _resume(self) -> None:
-        self._loop.add_reader(self._listener.fileno(), self._accept)
-
-    def _pause(self) -> None:
-        self._loop.remove_reader(self._listener.fileno())
-        self._resuming = self._loop.call_later(_ACCEPT_RETRY_S, self._resume)
-
-    def _accept(self) -> None:
-        for _ in range(_ACCEPTS_AT_ONCE):
-            if self._intake.is_full():
-                self._pause()
-                return
+    def _accept(self, listener: socket.socket) -> None:
+        for _ in range(min(_ACCEPTS_AT_ONCE, room := self._limit - self._count())):
             try:
-                client, address = self._listener.accept()
+                client, address = listener.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
                 _log.warning("cannot accept a connection: %s", error)
-                self._pause()
-                return
+                room = 0
+                break
             # A socket for both families reports an IPv4 client as ::ffff:192.0.2.1, and this undoes that.
-            self._intake.add(self._service, client, (plain_host(address[0]), address[1]))
+            peer = plain_host(address[0]), address[1]
+            run_eagerly(self._open(self._services[listener], client, peer, is_new=True))
+        if room <= 0:
+            self._loop.remove_reader(listener.fileno())
+            self._resuming[listener] = self._loop.call_later(_ACCEPT_RETRY_S, self._resume, listener)
 
 
 class _CertificateReloader:

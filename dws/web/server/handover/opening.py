@@ -31,10 +31,6 @@ class Opening(NamedTuple):
     path: str = ""
 
 
-class _Truncated(Exception):
-    """The data ends inside a field."""
-
-
 def parse_opening(data: bytes) -> Opening | None:
     """Return what a connection that starts with `data` asks for, or None if more bytes are needed."""
     opening = _from_tls(data) if data.startswith(_HANDSHAKE_RECORD) else _from_http(data)
@@ -53,38 +49,26 @@ def _from_http(data: bytes) -> Opening | None:
 
 
 def _from_tls(data: bytes) -> Opening | None:
-    message = b""
+    message, end = b"", 0
     for _ in range(_RECORDS_MAX):
-        try:
-            fragment, data = _split_field(data[3:], 2)  # after the record's type and version
-        except _Truncated:
+        start = end + 5  # a record's type, version and length come first
+        if len(data) < (end := start + int.from_bytes(data[start - 2 : start])):
             return None
-        message += fragment
+        message += data[start:end]
         if len(message) >= 4 + int.from_bytes(message[1:4]):  # the message's type and length come first
             return Opening(_server_name(message[4:]))
     return Opening()
 
 
 def _server_name(hello: bytes) -> str:
-    try:
-        _session, rest = _split_field(hello[_VERSION_AND_RANDOM_BYTES:], 1)
-        _ciphers, rest = _split_field(rest, 2)
-        _compressions, rest = _split_field(rest, 1)
-        extensions, rest = _split_field(rest, 2)
-        for _ in range(_EXTENSIONS_MAX):
-            content, rest = _split_field(extensions[2:], 2)
-            if extensions.startswith(_SERVER_NAME):
-                name, rest = _split_field(content[3:], 2)  # after the list's length and the name's type
-                return host_name(name.decode("latin-1"))
-            extensions = rest
-    except _Truncated:
-        return ""
+    at = _VERSION_AND_RANDOM_BYTES
+    for length_bytes in 1, 2, 1:  # the session, the ciphers and the compression methods
+        at += length_bytes + int.from_bytes(hello[at : at + length_bytes])
+    at += 2  # the length of all extensions
+    for _ in range(_EXTENSIONS_MAX):
+        end = at + 4 + int.from_bytes(hello[at + 2 : at + 4])  # an extension's type and length come first
+        if hello.startswith(_SERVER_NAME, at):
+            # The list has one name, after the list's length and the name's type and length.
+            return host_name(hello[at + 9 : end].decode("latin-1"))
+        at = end
     return ""
-
-
-def _split_field(data: bytes, length_bytes: int) -> tuple[bytes, bytes]:
-    """Return the content of the length-prefixed field at the start of `data`, and the bytes after it."""
-    end = length_bytes + int.from_bytes(data[:length_bytes])
-    if len(data) < end:
-        raise _Truncated
-    return data[length_bytes:end], data[end:]
