@@ -10,10 +10,12 @@ a torn, damaged or overwritten entry is merely missing. The next reader then com
 
 import os
 import shutil
+from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.runtime.files.store_directory import DISK_RESERVE_BYTES
@@ -28,7 +30,7 @@ _ENTRY_BYTES: Final = _VALUE_BYTES + CRC_BYTES
 _SLOTS_PER_CHUNK: Final = 4
 #: Some network file systems report an unlimited size.
 _SLOT_BITS_MAX: Final = 26
-_LOADED_CHUNKS: Final = 16
+_LOADED_CHUNKS: Final = 64
 
 
 class BlockChecksums:
@@ -36,20 +38,22 @@ class BlockChecksums:
 
     def __init__(self, data: bytes | memoryview = b"") -> None:
         self.size = 0
-        self.values = bytearray()
-        self._crc = 0
+        self._crcs = array("I")
         self.add(data)
+
+    @property
+    def values(self) -> bytes:
+        return self._crcs.tobytes()
 
     def add(self, data: bytes | memoryview) -> None:
         from awscrt.checksums import crc32c  # A process that handles no large page does not load it.
 
-        rest = memoryview(data).cast("B")
-        while rest:
-            block, used = divmod(self.size, BLOCK_BYTES)
-            piece, rest = rest[: BLOCK_BYTES - used], rest[BLOCK_BYTES - used :]
-            self._crc = crc32c(piece, self._crc if used else 0)
-            self.values[block * CRC_BYTES :] = self._crc.to_bytes(CRC_BYTES)
-            self.size += len(piece)
+        view = memoryview(data).cast("B")
+        if missing := -self.size % BLOCK_BYTES:
+            self._crcs[-1] = crc32c(view[:missing], self._crcs[-1])
+        for start in range(missing, len(view), BLOCK_BYTES):
+            self._crcs.append(crc32c(view[start : start + BLOCK_BYTES]))
+        self.size += len(view)
 
 
 def load_checksums(data: Path, digest: bytes, first_chunk: int) -> bytes:
@@ -78,7 +82,7 @@ def save_checksums(data: Path, digest: bytes, first_chunk: int, checksums: bytes
 
 def _entry(digest: bytes, chunk: int, checksums: bytes) -> bytes:
     value = checksums.ljust(_VALUE_BYTES, b"\0")
-    return value + BlockChecksums(digest + chunk.to_bytes(4) + value).values
+    return value + crc32(digest + chunk.to_bytes(4) + value).to_bytes(CRC_BYTES)
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """The page store saves the block checksums of large pages, and a damaged table never yields wrong ones."""
 
 import os
+import sys
 
 import pytest
 from awscrt.checksums import crc32c
@@ -18,7 +19,7 @@ def saved(store, data):
 
 def expected(data):
     starts = range(0, len(data), BLOCK_BYTES)
-    crcs = b"".join(crc32c(data[at : at + BLOCK_BYTES]).to_bytes(4) for at in starts)
+    crcs = b"".join(crc32c(data[at : at + BLOCK_BYTES]).to_bytes(4, sys.byteorder) for at in starts)
     return crcs + bytes(-len(crcs) % 64)
 
 

@@ -279,8 +279,8 @@ def _load_window(
                 checksums.add(block)
         if hashed.digest() != (page.digest if is_whole else chunk_digest(digests, offset)):
             return None
-    block_checksums.save_checksums(*place, computed := bytes(checksums.values))
-    return _Window(window.files, first, computed)
+    block_checksums.save_checksums(*place, checksums.values)
+    return _Window(window.files, first, checksums.values)
 
 
 def _round_up(offset: int, unit: int) -> int:
