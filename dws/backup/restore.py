@@ -57,6 +57,15 @@ class _Batch(Struct):
     outcomes: list[PlannedRestore] = []
 
 
+class _BlockStream(Struct):
+    """A stream for `put`, which accepts blocks of any size."""
+
+    blocks: Iterator[bytes]
+
+    def read(self, length: int, /) -> bytes:
+        return next(self.blocks, b"")
+
+
 class Restore(Plan[_Batch]):
     """The plan of a restore. Iterate over `run` to have the executor carry it out."""
 
@@ -336,7 +345,9 @@ class Restore(Plan[_Batch]):
             if page.action not in (Outcome.STORE, Outcome.EXPIRE):
                 continue
             try:
-                yield page.entry.name, self._source(page, fetched)
+                if isinstance(source := self._source(page, fetched), Iterator):
+                    source = SizedStream(_BlockStream(source), page.entry.size)
+                yield page.entry.name, source
             except IntegrityError as error:
                 self._note_damaged(page, error)
 
@@ -344,7 +355,7 @@ class Restore(Plan[_Batch]):
         page.action = Outcome.DAMAGED
         self._job.reporter.warn(f"{page.entry.name}: {error}")
 
-    def _source(self, page: PlannedRestore, fetched: dict[str, bytes]) -> Source:
+    def _source(self, page: PlannedRestore, fetched: dict[str, bytes]) -> Source | Content:
         """Return a page's content from the backup, for uploading. Raise IntegrityError if it is unusable."""
         entry, state = page.entry, page.state
         if state:

@@ -7,10 +7,11 @@ another version. S3 clients reject such a page when they download it.
 import re
 import sys
 from base64 import b64encode
+from collections import deque
 from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 from zlib import crc32
 
 from msgspec.structs import replace
@@ -22,9 +23,8 @@ from dws.protocol.extras import IMPORT_STAMP
 from dws.protocol.limits import KIB
 from dws.protocol.s3.checksums import ALGORITHMS, CHECKSUM_NAMES, CHECKSUM_PREFIX, ETAG, Crc
 from dws.protocol.s3.part_layout import PART_CHECKSUMS, PART_SIZES, PartLayout
-from dws.sdk.inputs.sources import Readable, SizedStream
 
-Content = bytes | Path | SizedStream
+Content = bytes | Path | Iterator[bytes]
 
 _DERIVED: Final = frozenset({ETAG, PART_SIZES, PART_CHECKSUMS, *CHECKSUM_NAMES})
 _CRC32: Final = f"{CHECKSUM_PREFIX}crc32"
@@ -67,11 +67,17 @@ def verified(entry: BackupEntry, content: Content, *, is_suspect: bool) -> Conte
     if not keys or not (is_suspect or "crc" in keys[0]):
         return content
     checksum = _Checksum(keys[0], part_ends if "-" in extra[keys[0]] else [])
-    if isinstance(content, SizedStream):
-        return SizedStream(_VerifiedStream(entry, _blocks(content), checksum), content.size)
-    for block in _blocks(content):
-        checksum.update(block)
-    checksum.verify(entry)
+
+    def checked_blocks() -> Iterator[bytes]:
+        for block in _blocks(content):
+            checksum.update(block)
+            if checksum.size_bytes == entry.size and checksum.text() != extra[keys[0]]:
+                raise WrongChecksum(f"the {keys[0]} of {entry.name} does not match its content")
+            yield block
+
+    if isinstance(content, Iterator):
+        return checked_blocks()
+    deque(checked_blocks(), 0)
     return content
 
 
@@ -92,7 +98,7 @@ def _blocks(content: Content) -> Iterator[bytes]:
         with content.open("rb") as file:
             yield from iter(partial(file.read, _READ_BYTES), b"")
     else:
-        yield from iter(partial(cast(Readable, content.stream).read, _READ_BYTES), b"")
+        yield from content
 
 
 class _Checksum:
@@ -124,20 +130,3 @@ class _Checksum:
             whole.update(b"".join(self._digests))
             return f"{whole.text()}-{len(self._digests)}"
         return self._hash.digest().hex() if self._key == ETAG else b64encode(self._hash.digest()).decode()
-
-    def verify(self, entry: BackupEntry) -> None:
-        if self.text() != entry.extra[self._key]:
-            raise WrongChecksum(f"the {self._key} of {entry.name} does not match its content")
-
-
-class _VerifiedStream:
-    def __init__(self, entry: BackupEntry, blocks: Iterator[bytes], checksum: _Checksum) -> None:
-        self._entry = entry
-        self._blocks = blocks
-        self._checksum = checksum
-
-    def read(self, length: int, /) -> bytes:
-        self._checksum.update(block := next(self._blocks, b""))
-        if self._checksum.size_bytes == self._entry.size:
-            self._checksum.verify(self._entry)
-        return block

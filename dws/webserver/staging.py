@@ -70,8 +70,11 @@ class _Page(Struct):
         if len(data) == CHUNK_BYTES:
             self.chunks.append(digest or blake3(data).digest())
             return
-        self.open_chunk = self.open_chunk or blake3()
-        self.open_chunk.update(data)
+        if self.chunks:
+            self.open_chunk = self.open_chunk or blake3()
+            self.open_chunk.update(data)
+        else:
+            self.open_chunk = self.whole  # so a page of one chunk is hashed only once
         self.open_bytes += len(data)
         if self.open_bytes == CHUNK_BYTES:
             self.open_bytes = 0

@@ -2,14 +2,12 @@
 
 from base64 import b64encode
 from hashlib import md5, sha256
-from io import BytesIO
 from zlib import crc32
 
 import pytest
 
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_checksums import WrongChecksum, corrected, verified
-from dws.sdk.inputs.sources import SizedStream
 
 CONTENT, OTHER = b"content" * 100_000, b"another" * 100_000
 CRC = "x-amz-checksum-crc32"
@@ -37,8 +35,8 @@ def entry(extra):
 
 
 def upload(extra):
-    stream = verified(entry(extra), SizedStream(BytesIO(CONTENT), len(CONTENT)), is_suspect=True).stream
-    return b"".join(iter(lambda: stream.read(1000), b""))
+    blocks = iter([CONTENT[:250_000], CONTENT[250_000:]])
+    return b"".join(verified(entry(extra), blocks, is_suspect=True))
 
 
 @pytest.mark.parametrize(("described", "whole"), [(etag, etag), (crc, crc), (sha, sha), (parts, crc)])

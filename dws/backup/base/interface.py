@@ -17,7 +17,6 @@ from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.primitives.stored_times import is_misdated
 from dws.runtime.spill import difference, spilled_set
 from dws.sdk.client import Client
-from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.records.backup_results import BucketReport
 
 #: A backup is named after its time, so names sort chronologically.
@@ -195,8 +194,8 @@ class BackupReader(Backups):
         """Read and verify content of any size."""
 
     @abstractmethod
-    def large_source(self, digest: str) -> bytes | Path | SizedStream:
-        """Return content of any size for `put`. A stream reports damage only when it is read."""
+    def large_source(self, digest: str) -> bytes | Path | Iterator[bytes]:
+        """Return content of any size. An iterator reports damage only when it is read."""
 
 
 class BackupWriter(Backups):

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Set
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import lru_cache
-from io import BytesIO
 
 import msgspec
 import zstandard
@@ -22,7 +21,6 @@ from dws.backup.encrypted.parallel import THREADS, run_ahead
 from dws.backup.stores.interface import Store
 from dws.errors import ConfigError, IntegrityError
 from dws.primitives.grouping import grouped
-from dws.sdk.inputs.sources import SizedStream
 
 
 class EncryptedReader(EncryptedBackups, BackupReader):
@@ -98,11 +96,8 @@ class EncryptedReader(EncryptedBackups, BackupReader):
         if hasher.hexdigest() != digest:
             raise IntegrityError("its chunks do not add up to the content that the cluster had")
 
-    def large_source(self, digest: str) -> bytes | SizedStream:
-        chunks = self._chunks(digest)
-        if len(chunks) == 1:
-            return self.read(digest)
-        return SizedStream(_PartStream(self._parts(chunks)), sum(chunk.size_bytes for chunk in chunks))
+    def large_source(self, digest: str) -> bytes | Iterator[bytes]:
+        return self._parts(chunks) if len(chunks := self._chunks(digest)) > 1 else self.read(digest)
 
     def _chunks(self, digest: str) -> list[Chunk]:
         if (chunks := self._contents.get(digest)) is None:
@@ -130,10 +125,11 @@ class EncryptedReader(EncryptedBackups, BackupReader):
 
     def _read_blocks(self, blocks: list[Block]) -> Iterator[bytes]:
         """Download adjacent blocks with one request."""
-        data = BytesIO(self._store.get(blocks[0].pack, blocks[0].offset, sum(it.length for it in blocks)))
-        return (self._decoded(block, data.read(block.length)) for block in blocks)
+        first = blocks[0]
+        data = memoryview(self._store.get(first.pack, first.offset, sum(it.length for it in blocks)))
+        return (self._decoded(it, data[it.offset - first.offset :][: it.length]) for it in blocks)
 
-    def _decoded(self, block: Block, encrypted: bytes) -> bytes:
+    def _decoded(self, block: Block, encrypted: bytes | memoryview) -> bytes:
         try:
             frame = self._key.decrypt(encrypted)
             with zstandard.ZstdDecompressor().stream_reader(frame) as stream:
@@ -155,13 +151,3 @@ def _adjacent(blocks: Iterable[Block]) -> list[list[Block]]:
             ranges.append([])
         ranges[-1].append(block)
     return ranges
-
-
-class _PartStream:
-    """A stream for `put`, which accepts parts of any size."""
-
-    def __init__(self, parts: Iterator[bytes]) -> None:
-        self._parts = parts
-
-    def read(self, length: int, /) -> bytes:
-        return next(self._parts, b"")

@@ -27,7 +27,7 @@ from dws.client.batching.caller import Caller
 from dws.client.operation import Directory, Operation
 from dws.errors import NotAllowed, TimedOut
 from dws.protocol.limits import KIB
-from dws.protocol.messages import MalformedMessage, Read, decode_reply, encode
+from dws.protocol.messages import Digests, MalformedMessage, Read, decode_reply, encode
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
 from dws.sdk.transport.local_routes import OFFER_REQUEST, OFFER_TIMEOUT_S, PAGE_REQUESTS, LocalRoutes
@@ -373,7 +373,8 @@ class Runner(Dispatcher):
         for link in [it for it in self._routes.links.values() if it.has_ended()]:
             self._calls.drop(link.endpoint)
         size_bytes = message.length if type(message) is Read else len(data or b"")
-        if size_bytes >= _BULK_BYTES and self._routes.should_ask(endpoint):
+        # Only a large page has chunk digests, and its download requests them first.
+        if (size_bytes >= _BULK_BYTES or type(message) is Digests) and self._routes.should_ask(endpoint):
             self._request((None, OFFER_REQUEST, endpoint), OFFER_REQUEST, OFFER_TIMEOUT_S)
         return self._routes.route(endpoint, message)
 

@@ -18,6 +18,8 @@ from dws.protocol.limits import KIB
 _ADVICE_BYTES: Final = 128 * KIB
 #: A Python that was built for an old C library, such as conda's, lacks this flag.
 _NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
+#: A read with that flag needs a second copy. For a larger range, it is cheaper to ask which blocks are cold.
+_NOWAIT_MAX_BYTES: Final = 256 * KIB
 _MAP_FAILED: Final = ctypes.c_void_p(-1).value
 _COLD_BLOCKS: Final = re.compile(rb"\0+")
 
@@ -46,7 +48,7 @@ def open_without_read_ahead(path: Path, flags: int = os.O_RDONLY) -> int:
 
 def read_cached(descriptor: int, offset: int, size: int) -> bytes | None:
     """Return a range of a file, or None if a part of it is cold or missing. A miss may begin to load it."""
-    if _NOWAIT:
+    if _NOWAIT and size <= _NOWAIT_MAX_BYTES:
         buffer = bytearray(size)
         try:
             return bytes(buffer) if os.preadv(descriptor, [buffer], offset, _NOWAIT) == size else None

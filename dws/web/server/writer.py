@@ -27,7 +27,7 @@ _LARGE_PIECE_BYTES: Final = 256 * KIB
 #: a container's memory, and behind which the other responses of an HTTP/2 connection would wait.
 UNSENT_MAX_BYTES: Final = 64 * KIB
 #: The limit for sendfile to a fast client, which copies nothing. The process then wakes up less often.
-_FAST_UNSENT_MAX_BYTES: Final = MIB
+_FAST_UNSENT_MAX_BYTES: Final = 2 * MIB
 #: From linux/tcp.h. Pythons that were built for an old C library, such as conda-forge's, lack this name.
 TCP_NOTSENT_LOWAT: Final = 25
 #: The bytes sent to one client before yielding to other connections.

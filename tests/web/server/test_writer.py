@@ -181,7 +181,7 @@ def test_kernel_queues_more_of_a_file_only_while_its_client_is_fast(files: Path)
     async def play() -> None:
         async with asked(files, "http", "/file", sockets=lambda: pair) as (_, connection, reader, _):
             assert await reader.readexactly(len(PAGE)) == PAGE
-            for expected_bytes in MIB, UNSENT_MAX_BYTES:
+            for expected_bytes in 2 * MIB, UNSENT_MAX_BYTES:
                 connection.service.tick(connection.service.now + 1)
                 assert ours.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT) == expected_bytes
 
