@@ -1,5 +1,7 @@
 """The CRC32C checksums of the blocks of large pages. They verify a read more cheaply than BLAKE3.
 
+A block's checksum covers its chunk up to the block's end, so one comparison verifies any run of blocks.
+
 The file `checksums` in a web server's data directory is a sparse hash table with an entry for each chunk. The
 page's digest selects the slot of its first chunk, and the other chunks follow. An entry is only computed from
 bytes that matched their BLAKE3 digest, so it is true for all pages with that digest, and is never stale.
@@ -34,26 +36,22 @@ _LOADED_CHUNKS: Final = 64
 
 
 class BlockChecksums:
-    """The concatenated checksums of the blocks of some content, which arrives in pieces of any size."""
+    """The checksums of the blocks of some content, which starts a chunk and arrives in pieces of any size."""
 
-    def __init__(self, data: bytes | memoryview = b"") -> None:
+    def __init__(self) -> None:
         self.size = 0
-        self._crcs = array("I")
-        self.add(data)
-
-    @property
-    def values(self) -> bytes:
-        return self._crcs.tobytes()
+        self.values = array("I")
 
     def add(self, data: bytes | memoryview) -> None:
         from awscrt.checksums import crc32c  # A process that handles no large page does not load it.
 
-        view = memoryview(data).cast("B")
-        if missing := -self.size % BLOCK_BYTES:
-            self._crcs[-1] = crc32c(view[:missing], self._crcs[-1])
-        for start in range(missing, len(view), BLOCK_BYTES):
-            self._crcs.append(crc32c(view[start : start + BLOCK_BYTES]))
-        self.size += len(view)
+        rest = memoryview(data).cast("B")
+        while rest:
+            if not (used := self.size % BLOCK_BYTES):
+                self.values.append(self.values[-1] if self.size % CHUNK_BYTES else 0)
+            piece, rest = rest[: BLOCK_BYTES - used], rest[BLOCK_BYTES - used :]
+            self.values[-1] = crc32c(piece, self.values[-1])
+            self.size += len(piece)
 
 
 def load_checksums(data: Path, digest: bytes, first_chunk: int) -> bytes:

@@ -154,7 +154,7 @@ class StagedFiles:
         """Begin to save the checksums of a page that was verified against `digest`, beside its syncs."""
         staged = self._files[handle]
         if staged.checksums.size == staged.size:
-            checksums = staged.checksums.values
+            checksums = bytes(staged.checksums.values)
             self.syncs.begin(partial(save_checksums, self.directory.parent, digest, 0, checksums))
 
     def read(self, handle: int) -> bytes:

@@ -18,8 +18,8 @@ def saved(store, data):
 
 
 def expected(data):
-    starts = range(0, len(data), BLOCK_BYTES)
-    crcs = b"".join(crc32c(data[at : at + BLOCK_BYTES]).to_bytes(4, sys.byteorder) for at in starts)
+    runs = (data[at - at % CHUNK : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES))
+    crcs = b"".join(crc32c(run).to_bytes(4, sys.byteorder) for run in runs)
     return crcs + bytes(-len(crcs) % 64)
 
 

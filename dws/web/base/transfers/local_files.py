@@ -16,6 +16,7 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
@@ -96,6 +97,10 @@ class _Window(NamedTuple):
     def has_checksums(self, start: int, end: int) -> bool:
         return self.start <= start and end <= self.start + len(self.checksums) // CRC_BYTES * BLOCK_BYTES
 
+    def checksum_before(self, offset: int) -> int:
+        """Return the checksum of the block that ends at an offset."""
+        return memoryview(self.checksums).cast("I")[(offset - 1 - self.start) // BLOCK_BYTES]
+
     def slices(self, start: int, end: int) -> list[tuple[int, int, int]]:
         """Return the (descriptor, start, end) of the files' parts that hold a range of the page."""
         return [
@@ -165,18 +170,19 @@ class LocalFiles:
 
     def is_intact(self, page: Page, window: _Window, start: int, end: int) -> bool:
         """Return True if a range of whole, cached blocks matches its checksums. Raises OSError."""
-        slices, now = window.slices(start, end), time.monotonic()
-        statuses = (os.fstat(descriptor) for descriptor, _, _ in slices)
+        from awscrt.checksums import crc32c  # A process that serves no large page does not load it.
+
+        now, statuses = time.monotonic(), (os.fstat(each[0]) for each in window.slices(start, end))
         key = (page.digest, start, end, *[(each.st_dev, each.st_ino, each.st_ctime_ns) for each in statuses])
         if now < self._verified_until.get(key, 0.0):
             return True
-        found = BlockChecksums()
-        for descriptor, first, last in slices:
-            for offset in range(first, last, _PIECE_BYTES):
-                found.add(self._piece[: os.preadv(descriptor, [self._piece[: last - offset]], offset)])
-        expected = window.checksums[(start - window.start) // BLOCK_BYTES * CRC_BYTES :]
-        if found.size != end - start or not expected.startswith(found.values):
-            return False
+        for low, high in pairwise([start, *range(_round_up(start + 1, CHUNK_BYTES), end, CHUNK_BYTES), end]):
+            crc = window.checksum_before(low) if low % CHUNK_BYTES else 0
+            for descriptor, first, last in window.slices(low, high):
+                for at in range(first, last, _PIECE_BYTES):
+                    crc = crc32c(self._piece[: os.preadv(descriptor, [self._piece[: last - at]], at)], crc)
+            if crc != window.checksum_before(high):
+                return False
         if len(self._verified_until) >= _VERIFIED_MAX:
             self._verified_until.clear()
         self._verified_until[key] = now + _VERIFIED_S
@@ -279,8 +285,8 @@ def _load_window(
                 checksums.add(block)
         if hashed.digest() != (page.digest if is_whole else chunk_digest(digests, offset)):
             return None
-    block_checksums.save_checksums(*place, checksums.values)
-    return _Window(window.files, first, checksums.values)
+    block_checksums.save_checksums(*place, computed := bytes(checksums.values))
+    return _Window(window.files, first, computed)
 
 
 def _round_up(offset: int, unit: int) -> int:

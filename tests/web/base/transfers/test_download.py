@@ -28,6 +28,11 @@ from tests.sdk.transport.test_page_fetcher import fetching
 PHOTO = LARGE[: 3 * MIB + 5]
 
 
+def checksums_of(content):
+    (checksums := BlockChecksums()).add(content)
+    return bytes(checksums.values)
+
+
 class Gateway:
     """The downloads of one page. `path` is where a web server of this host would store it."""
 
@@ -51,7 +56,7 @@ class Gateway:
     def store(self, content):
         """Store the page as a web server does, with its checksums."""
         self.path.write_bytes(content)
-        save_checksums(self.directory, self.page.digest, 0, BlockChecksums(content).values)
+        save_checksums(self.directory, self.page.digest, 0, checksums_of(content))
 
     def saved_chunks(self):
         return [it for it in range(12) if load_checksums(self.directory, self.page.digest, it)]
@@ -178,7 +183,7 @@ def test_damaged_checksums_are_replaced_without_a_report(serving, tmp_path, faul
             elif fault == "torn":
                 os.truncate(table, table.stat().st_size - 1)
             else:
-                save_checksums(tmp_path, gateway.page.digest, 0, BlockChecksums(spoilt(PHOTO)).values)
+                save_checksums(tmp_path, gateway.page.digest, 0, checksums_of(spoilt(PHOTO)))
             assert load_checksums(tmp_path, gateway.page.digest, 0) != right
             assert await gateway.read() == PHOTO and not gateway.fetched_chunks()
             assert load_checksums(tmp_path, gateway.page.digest, 0) == right
