@@ -26,8 +26,8 @@ from dws.primitives.pasted import bare_credential
 
 _PREFIX: Final = "AGE-SECRET-KEY-1"
 _ALTERED: Final = "it is truncated or altered"
-_BECH32_TO_BASE32: Final = str.maketrans("QPZRY9X8GF2TVDW0S3JN54KHCE6MUA7L", "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567")
-#: The start of an age file for one X25519 recipient (https://age-encryption.org/v1). Other stanzas are ignored.
+_TO_BASE32: Final = str.maketrans("QPZRY9X8GF2TVDW0S3JN54KHCE6MUA7L", "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567")
+#: The start of an age file (https://age-encryption.org/v1) whose first recipient is an X25519 key.
 _AGE_START: Final = re.compile(
     rb"(?P<header>age-encryption\.org/v1\n-> X25519 (?P<share>.{43})\n(?P<wrapped_key>.{43}).*?\n---)"
     rb" (?P<mac>.{43})\n(?P<nonce>.{16})(?=.)",
@@ -98,13 +98,14 @@ class RecoveryKey:
 
     @cached_property
     def _private_key(self) -> X25519PrivateKey:
-        without_checksum = self.text[len(_PREFIX) : -6].translate(_BECH32_TO_BASE32)
-        return X25519PrivateKey.from_private_bytes(b32decode(f"{without_checksum}===="))
+        # The text is Bech32: base 32 with another alphabet, and a checksum of six characters.
+        encoded = self.text[len(_PREFIX) : -6].translate(_TO_BASE32)
+        return X25519PrivateKey.from_private_bytes(b32decode(f"{encoded}===="))
 
     def decrypt(self, encrypted: bytes | memoryview) -> bytes:
         """Return the content of an age file. Raises IntegrityError.
 
-        pyrage takes several times as long as OpenSSL and holds the GIL, which would halve a restore's speed.
+        pyrage would take several times as long and hold the GIL, which stops a restore's other threads.
         """
         if not (start := _AGE_START.match(encrypted)):
             raise IntegrityError(_ALTERED)
