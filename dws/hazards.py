@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, TypeVar
 from urllib.parse import urlencode
 
 from dws.errors import ErrorReason, Refused
+from dws.primitives.plurals import names_text
 
 ALLOW_PUBLIC: Final = "allow_public"
 #: This option accepts a loss or an outage.
@@ -128,8 +129,7 @@ def describe(hazards: Sequence[Hazard], spell: Callable[[Hazard], str] | None = 
     """Return a message about hazards. `spell` writes a hazard's option as the caller would give it."""
     sentences = []
     for hazard in hazards[:_DESCRIBED_MAX]:
-        more = len(hazard.names) - NAMED_MAX
-        names = ", ".join(hazard.names[:NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
+        names = names_text(hazard.names, NAMED_MAX)
         ways = (hazard.remedy, f"pass {spell(hazard)}" if spell and hazard.option else "")
         start = f"{hazard.text}: {names}" if names else hazard.text
         sentences.append("; ".join(filter(None, (start, ", or ".join(filter(None, ways))))))

@@ -16,6 +16,7 @@ import click
 from dws.cli import exits
 from dws.primitives.grouping import grouped
 from dws.primitives.plurals import counted as counted  # noqa: PLC0414 (commands use it from here)
+from dws.primitives.plurals import names_text
 from dws.primitives.printable import printable as printable  # noqa: PLC0414
 from dws.primitives.printable import printable_lines, printable_message
 from dws.primitives.units import bytes_text as bytes_text  # noqa: PLC0414
@@ -152,10 +153,9 @@ def pages_text(count: int) -> str:
     return counted(count, "page")
 
 
-def folders_text(folders: Sequence[str], limit: int = 10) -> str:
+def folders_text(folders: Sequence[str]) -> str:
     """Name the first of some top-level folders, among which `/` stands for the top-level files."""
-    names = ["the top-level files" if folder == "/" else f"/{folder}/" for folder in folders[:limit]]
-    return ", ".join(names) + f" and {len(folders) - limit:,} more" * (len(folders) > limit)
+    return names_text(["the top-level files" if folder == "/" else f"/{folder}/" for folder in folders])
 
 
 def time_text(seconds: float) -> str:

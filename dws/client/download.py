@@ -14,6 +14,7 @@ from msgspec import Struct
 from dws.client.locations import HOLDERS, VERSION, LookupStart, PageLocation
 from dws.client.operation import Directory, Operation, Send, timed_out
 from dws.errors import BadRequest, DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
+from dws.primitives.plurals import names_text
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.protocol.messages import (
     NO_ROOM,
@@ -447,8 +448,7 @@ class ReadPages(LocatePages):
 
 
 def not_found(names: list[str]) -> NotFound:
-    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
-    return NotFound(f"no such page: {', '.join(names[:5])}{more}")
+    return NotFound(f"no such page: {names_text(names, 5)}")
 
 
 def no_live_copy(name: str, later: Later) -> Unavailable:

@@ -14,6 +14,7 @@ from msgspec import Struct
 from dws.client.locations import Locations
 from dws.client.replica_weights import ReplicaWeights
 from dws.errors import DwsError, TimedOut, Unreachable
+from dws.primitives.plurals import names_text
 from dws.protocol.limits import DIRECT_MAX_BYTES, LIST_MAX_ENTRIES
 from dws.protocol.messages import (
     Because,
@@ -159,9 +160,8 @@ class Directory:
 
 def timed_out(names: list[str], directory: Directory, servers: Iterable[int]) -> TimedOut:
     """Return the error for a read of these pages that timed out. `servers` are those that did not reply."""
-    others = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
     silent = ", ".join(dict.fromkeys(map(directory.name, servers)))
-    text = f"timed out reading {names[0] if names else 'the server list'}{others}"
+    text = f"timed out reading {names_text(names, 1) or 'the server list'}"
     return TimedOut(f"{text}: no answer from {silent}" if silent else text)
 
 

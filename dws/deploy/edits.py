@@ -6,11 +6,12 @@ from pathlib import Path
 from dws.deploy.deploy import Contents
 from dws.deploy.release_files import ReleaseFile
 from dws.errors import BadRequest, NotFound, Refused
+from dws.primitives.plurals import names_text
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, blob_name
 from dws.protocol.urls import SUFFIXES, is_rules_file
 from dws.sdk.client import Client
-from dws.sdk.inputs.file_scan import PlannedFile, digest_of, hidden_among, names_text
+from dws.sdk.inputs.file_scan import PlannedFile, digest_of, hidden_among
 from dws.sdk.inputs.hidden_files import HiddenFiles
 
 

@@ -14,8 +14,9 @@ from dws.access.password_lines import restricts_access
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.errors import BadRequest, DwsError
+from dws.primitives.plurals import names_text
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import PlannedFile, names_text, scan_tree
+from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 

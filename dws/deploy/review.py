@@ -19,10 +19,10 @@ from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.errors import ErrorReason
 from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, describe
+from dws.primitives.plurals import names_text
 from dws.protocol.names import folders_above
 from dws.protocol.releases import File, Release
 from dws.protocol.urls import is_rules_file
-from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.secret_search import StoredFile, secret_hazards_among
 

@@ -16,9 +16,9 @@ from dws.access.password_settings import setting_for
 from dws.deploy.review import review_activation
 from dws.deploy.versions import SiteVersions
 from dws.errors import Refused
+from dws.primitives.plurals import names_text
 from dws.protocol.messages import ABSENT
 from dws.protocol.releases import File, Release, SiteState, blob_name, pack_manifest
-from dws.sdk.inputs.file_scan import names_text
 
 
 class Switch(NamedTuple):

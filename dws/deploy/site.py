@@ -51,7 +51,7 @@ from dws.deploy.store import (
 from dws.deploy.uploads import zipped_site
 from dws.errors import BadArgument, ConfigError, DwsError, Refused
 from dws.hazards import Confirm, Consent, Hazard, confirming, require_accepted
-from dws.primitives.plurals import counted
+from dws.primitives.plurals import counted, names_text
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
 from dws.protocol.names import checked_site, site_of
@@ -68,7 +68,7 @@ from dws.protocol.releases import (
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, with_page_names
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, with_page_names
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.inputs.signatures import checked_methods

@@ -50,7 +50,7 @@ from dws.errors import (
 )
 from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted
 from dws.primitives.grouping import grouped
-from dws.primitives.plurals import counted
+from dws.primitives.plurals import counted, names_text
 from dws.protocol import releases
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from dws.protocol.messages import ABSENT, Record
@@ -69,7 +69,6 @@ from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
-from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.audit import AuditEntry

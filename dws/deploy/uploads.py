@@ -9,8 +9,9 @@ from dws.deploy.project import apache_guards, config_above, read_rules, uploaded
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
+from dws.primitives.plurals import names_text
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import PlannedFile, names_text
+from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 

@@ -18,10 +18,11 @@ from typing import Final, NamedTuple
 from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile, ZipInfo
 
 from dws.errors import BadName, BadRequest, Full, OverBound
+from dws.primitives.plurals import names_text
 from dws.protocol.limits import GIB, KIB, MIB
 from dws.protocol.names import check_path
 from dws.protocol.releases import FILES_MAX
-from dws.sdk.inputs.file_scan import PlannedFile, names_text
+from dws.sdk.inputs.file_scan import PlannedFile
 
 _EXPANSION_MAX: Final = 100
 #: A zip may expand to this size, however small it is.

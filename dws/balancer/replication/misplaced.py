@@ -12,6 +12,7 @@ from dws.balancer.replication.copy_queues import QueueItem
 from dws.balancer.replication.repair import Repair
 from dws.catalog.catalog import Catalog
 from dws.catalog.placement_groups import GroupKey
+from dws.primitives.plurals import names_text
 from dws.protocol.messages import SeparationStatus
 
 #: The interval between scans for pages whose replicas share a failure domain.
@@ -39,8 +40,7 @@ class MisplacedReplicas:
             self._queue.pending = [listed.get(key) or QueueItem(key) for key in too_near]
 
     def _too_near(self, servers: frozenset[int]) -> list[GroupKey]:
-        """Return the groups of pages that have enough replicas, but in fewer failure domains than possible.
-        """
+        """Return the groups of pages with enough replicas, but in fewer failure domains than possible."""
         domains, replicas = self._members.domains, self._repair.replicas
         if domains.is_flat:
             return []
@@ -76,5 +76,4 @@ class MisplacedReplicas:
             return "pages with too few copies are repaired first"
         if self._queue.pending:
             return self._queue.why
-        more = f" and {len(away) - _NAMED_MAX} more" if len(away) > _NAMED_MAX else ""
-        return f"no server is alive in {', '.join(away[:_NAMED_MAX])}{more}" if away else ""
+        return f"no server is alive in {names_text(away, _NAMED_MAX)}" if away else ""

@@ -9,6 +9,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from dws.errors import BadName, BadRequest, OverBound
+from dws.primitives.plurals import names_text
 from dws.protocol.extras import is_extra
 from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
 from dws.protocol.messages import (
@@ -223,5 +224,4 @@ def _validate_extras(pages: list[PutPage]) -> Error | None:
 
 
 def conflict_text(names: list[str]) -> str:
-    shown = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-    return f"version conflict: the current version is not the expected one: {shown}"
+    return f"version conflict: the current version is not the expected one: {names_text(names, 3)}"

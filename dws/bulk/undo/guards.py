@@ -13,13 +13,13 @@ from dws.bulk.undo.plan import UndoChange, change_for
 from dws.bulk.undo.publication import check_unpublished, opened_paths, returning_paths
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.hazards import Unsafe, exposure
+from dws.primitives.plurals import names_text
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
 from dws.protocol.names import is_below, site_of
 from dws.protocol.releases import is_state, read_state
 from dws.runtime.spill import SpilledMap
 from dws.sdk.calls import ClientCalls
-from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.stored_guards import guards_above

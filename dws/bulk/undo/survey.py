@@ -15,6 +15,7 @@ from dws.bulk.undo.guards import UndoGuards
 from dws.bulk.undo.plan import UndoChange, change_for
 from dws.errors import OverBound, Refused
 from dws.primitives.grouping import grouped
+from dws.primitives.plurals import names_text
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import PageVersion, VersionList, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, format_version, is_in_releases, site_of
@@ -23,7 +24,6 @@ from dws.protocol.releases import is_state, state_name
 from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import SKEW_S
-from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.paging import pages_of, versions_of
 from dws.tenancy.audit import entry_of, first_page_at
 from dws.tenancy.history import folder_of, history_of

@@ -14,6 +14,7 @@ from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session, client_command
 from dws.client.trace import EXPIRED, JOB, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.client.tunnel import GATEWAYS_BALANCER
+from dws.primitives.plurals import names_text
 from dws.protocol.messages import to_plain
 from dws.protocol.names import check_name
 from dws.runtime.endpoints import endpoints_of
@@ -191,8 +192,7 @@ def get(session: Session, /, names: tuple[str, ...], show_all: bool) -> None:
         total = output.bytes_text(sum(map(len, pages.values())))
         return f"{output.pages_text(len(pages))}, {total}, digests verified"
 
-    more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
-    _traced(session, "get", names[0] + more, show_all, read)
+    _traced(session, "get", names_text(names, 1), show_all, read)
 
 
 @trace.command(

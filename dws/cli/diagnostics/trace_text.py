@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from dws.cli import output
 from dws.client.trace import BALANCER, EXPIRED, JOB, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
+from dws.primitives.plurals import names_text
 from dws.protocol import messages
 from dws.protocol.limits import MIB
 from dws.protocol.names import format_version
@@ -230,9 +231,7 @@ def _servers(numbers: list[int], names: Mapping[int, str]) -> str:
 
 
 def _some(texts: list[str]) -> str:
-    shown = ", ".join(map(_cut, texts[:_NAMES_SHOWN]))
-    more = len(texts) - _NAMES_SHOWN
-    return f"{shown} and {more:,} more" if more > 0 else shown
+    return names_text([*map(_cut, texts)], _NAMES_SHOWN)
 
 
 def _cut(text: str) -> str:

@@ -13,10 +13,11 @@ from dws.cli import output, prompts, released
 from dws.cli.files.undo_notes import UndoNote, prepare_note
 from dws.cli.session import Session
 from dws.errors import DwsError
+from dws.primitives.plurals import names_text
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
 from dws.runtime.spill import SpilledList
-from dws.sdk.inputs.file_scan import PlannedFile, digest_of, names_text
+from dws.sdk.inputs.file_scan import PlannedFile, digest_of
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 #: Reads that are part of a put wait as long as a put does, for example during a failover.

@@ -14,7 +14,7 @@ from dws.doctor.rules.balancers import FOREIGN_SERVERS, balancer_findings
 from dws.doctor.rules.findings import Finding, Observations, ServerProbe, notice, problem
 from dws.doctor.rules.space import cluster_space_findings, more_space_remedy, server_space_findings
 from dws.primitives.key_refusals import MISDATED, ROTATION_GROUP, Reason, refusals_in
-from dws.primitives.plurals import counted
+from dws.primitives.plurals import counted, names_text
 from dws.protocol.addresses import host_port, is_loopback, split_list
 from dws.protocol.capacity import is_emptied, lacks_space_for
 from dws.protocol.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S
@@ -584,10 +584,9 @@ def _places(status: ClusterStatus) -> Iterator[Finding]:
     staying = [server for server in status.servers if server.state != DEAD and not server.draining]
     without = [server.name for server in staying if not is_configured(server.place)]
     if 0 < len(without) < len(staying):
-        more = f" and {len(without) - _NAMES_MAX:,} more" if len(without) > _NAMES_MAX else ""
         yield notice(
             "no-place", "cluster",
-            f"some web servers have a --place, but not {', '.join(without[:_NAMES_MAX])}{more}: each such"
+            f"some web servers have a --place, but not {names_text(without, _NAMES_MAX)}: each such"
             " host counts as a separate region, so all copies of a page may end up in the same real region",
             "start each of them with --place, or set place in dws.toml",
         )  # fmt: skip

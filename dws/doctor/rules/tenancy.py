@@ -7,6 +7,7 @@ certificate and an unreadable setting are problems, because a site that used to 
 
 import shlex
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from math import ceil
 from typing import Final
 from urllib.parse import unquote
@@ -14,6 +15,7 @@ from urllib.parse import unquote
 from dws.access.visibility import CLOSED_REMEDY, stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.logs.entries import Entry, RequestEntry
+from dws.primitives.plurals import names_text
 from dws.protocol.messages import ClusterStatus, Record, SpaceUse
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
 from dws.protocol.public_names import is_reserved_host
@@ -31,7 +33,7 @@ _QUOTA_PERCENT: Final = 90
 _EXPIRY_DAYS: Final = 7
 _CLOSED_DAYS: Final = 14
 _DAY_S: Final = 86_400
-_NAMES_MAX: Final = 20
+_listed: Final = partial(names_text, limit=20)
 #: What each state of a certificate means, and the remedy if nothing more specific is known.
 _CERTIFICATE_TEXTS: Final = {
     CertificateState.NONE: ("has no certificate", "start a gateway with --acme; if one runs, read its log"),
@@ -202,8 +204,3 @@ def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:
                 text += f"; it expires at {time_text(info.certificate.not_after)}"
             report = problem if info.state is CertificateState.EXPIRED else notice
             yield report(f"host-certificate-{info.state}", info.host, text, info.remedy or remedy)
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _NAMES_MAX:,} more" if len(names) > _NAMES_MAX else ""
-    return ", ".join(names[:_NAMES_MAX]) + more

@@ -8,9 +8,8 @@ together, before anything is sent.
 import os
 import re
 import stat
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
-from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -27,7 +26,6 @@ from dws.sdk.inputs.local_names import composed, is_link
 #: The exclude patterns for hidden files: names that start with a dot, except `.well-known`.
 HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")
 _HIDDEN: Final = re.compile(r"/\.(?!well-known(/|\Z))[^/]*/?")
-_NAMED_MAX: Final = 10
 #: A pattern that excludes names at any depth, and has no letter or digit.
 _NAME_WILDCARD: Final = re.compile(r"(\*\*/)?[*?._]+/?")
 
@@ -65,12 +63,6 @@ def digest_of(path: Path) -> bytes:
         while chunk := file.read(CHUNK_BYTES // 16):
             hasher.update(chunk)
     return hasher.digest()
-
-
-def names_text(names: Collection[str], limit: int = _NAMED_MAX) -> str:
-    """Return the first few names and the number of the others, for a message."""
-    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return ", ".join(islice(names, limit)) + more
 
 
 def scan_tree(directory: Path, to: str = "/", **options: Any) -> list[PlannedFile]:

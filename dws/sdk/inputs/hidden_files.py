@@ -3,7 +3,8 @@
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, hidden_among, names_text
+from dws.primitives.plurals import names_text
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, hidden_among
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 
 
