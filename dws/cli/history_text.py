@@ -14,10 +14,10 @@ NAMES_SHOWN: Final = 10
 _CLUSTER_FLAGS: Final = {"balancer": "-b", "key": "--key", "keys": "--keys"}
 
 
-def first_lines(lines: Iterable[str], count: int, limit: int = NAMES_SHOWN) -> list[str]:
+def first_lines(lines: Iterable[str], count: int) -> list[str]:
     """Return the first of `count` lines, indented, and a line that counts the others."""
-    shown = [f"  {line}" for _, line in zip(range(limit), lines, strict=False)]
-    return shown + [f"  and {count - limit:,} more"] * (count > limit)
+    shown = [f"  {line}" for _, line in zip(range(NAMES_SHOWN), lines, strict=False)]
+    return shown + [f"  and {count - NAMES_SHOWN:,} more"] * (count > NAMES_SHOWN)
 
 
 def command_text(session: Session, *words: str) -> str:

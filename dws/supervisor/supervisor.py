@@ -84,7 +84,6 @@ class Supervisor:
 
     def __init__(self, options: ClusterOptions, say: Callable[[str], None] | None = None) -> None:
         self.options = options
-        """A hook that is called with the files of the initial site before they are uploaded."""
         self._situation = Situation(options=options, is_rebuilding=options.rebuild)
         self._say = say or (lambda line: None)
         self._lock_file: IO[str] | None = None

@@ -1,7 +1,7 @@
 """The web server's state machine: it serves pages, accepts uploads, runs jobs and reports changes.
 
-    effects = server.handle(event, now)
-    reply, data = server.fetch(request)      reads are plain methods, to avoid event and effect objects
+effects = server.handle(event, now)
+reply, data = server.fetch(request)      reads are plain methods, to avoid event and effect objects
 """
 
 from collections import Counter
@@ -135,7 +135,6 @@ class WebServer:
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
         """Counters that the I/O layer keeps, grouped by component, to be included in statistics."""
         self.gate = Gate(store.identity.cluster or bytes(16), store.identity.incarnation)
-        self._config = config
         self._beat_s = config.beat_s
         self._uploads = Uploads(name, store, config, lambda: self._registration.epoch)
         self._registration = Registration(name, store, endpoints, now, balancers)

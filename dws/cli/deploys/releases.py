@@ -160,7 +160,7 @@ def deploy(
     if not result.release.preview_url and (advice := urls.port_advice()):
         output.say(output.printable(advice))
     _say_each(result.summary)
-    _report_side_effects(session, prefix, result, message)
+    _report_side_effects(result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")
     if client:
@@ -276,7 +276,7 @@ def _removed_releases(result: DeployResult) -> str:
     return ", ".join(str(each.number) for each in result.before.kept if each.number not in kept)
 
 
-def _report_side_effects(session: Session, site: str, result: DeployResult, message: str) -> None:
+def _report_side_effects(result: DeployResult, message: str) -> None:
     before, state = result.before, result.after
     if message and not result.is_new:
         output.say("the message was not stored, because no release was made")

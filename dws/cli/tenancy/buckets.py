@@ -17,7 +17,9 @@ from dws.cli.tenancy import bucket_retention, bucket_space
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
 from dws.primitives.units import is_off
+from dws.protocol.messages import ConfirmFolder
 from dws.protocol.names import checked_site
+from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import top_folder
 from dws.tenancy.history import purge_command
@@ -323,9 +325,7 @@ def confirm(session: Session, /, name: str) -> None:
     that reach it. Run it on a host. The first confirmation also accepts all admin keys, which then reach
     even closed folders through the console and `--gateway`.
     """
-    from dws.protocol.messages import ConfirmFolder  # imported late, so that `--help` stays quick
-    from dws.sdk.audited import log_if_possible
-    from dws.tenancy.audit import AuditEntry
+    from dws.sdk.audited import log_if_possible  # imported late, so that `--help` stays quick
 
     with session.client() as client:
         info = client.bucket(name)

@@ -17,9 +17,9 @@ Finished = Callable[[Any], None]
 class ClientNode(Node):
     """A simulated client that runs any number of operations concurrently."""
 
-    def __init__(self, world: NodeEnvironment, name: str, max_stale_s: float = 0.0, place: str = "") -> None:
+    def __init__(self, world: NodeEnvironment, name: str, place: str = "") -> None:
         super().__init__(world, name)
-        self.max_stale_s = max_stale_s
+        self.max_stale_s = 0.0
         self.place = place
 
     def begin(self) -> None:
