@@ -9,35 +9,35 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from typing import Any, Final
 
 import zmq
 
+from dws import __version__
 from dws.auth.keyring import keyring_of
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.effects import EndRun
 from dws.balancer.ha.election import LeaderElection
-from dws.balancer.ha.log import LEADER, FollowerStatus, decode_leader
+from dws.balancer.ha.log import LEADER, FollowerStatus, decode_leader, status_key
 from dws.balancer.ha.standby import Standby
 from dws.catalog.disk.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore, install_copy
 from dws.catalog.footprint import decision_footprint
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
-from dws.nodes.catalog.log_hold import holding_log
 from dws.nodes.catalog.self_repair import repair_if_damaged
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_snapshots import fetch_catalog
 from dws.nodes.decision_log import Handle, Used
 from dws.nodes.directives_watcher import DirectivesWatcher
 from dws.nodes.shared_log import SharedLog, lease_clock
-from dws.protocol.messages import ALIVE
+from dws.protocol.messages import ALIVE, encode
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.etcd.store import Etcd
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.interface import LogEntry
-from dws.stores.shared_log import ReadRange, Transaction
+from dws.stores.shared_log import Put, ReadRange, SharedStore, Transaction
 from patterns.address import Address
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
@@ -48,6 +48,35 @@ _RETRY_S: Final = 1.0
 #: How often a balancer with a damaged catalog looks for a leader, and how long it waits for etcd each time.
 _LEADER_ATTEMPTS: Final = 30
 _ETCD_TIMEOUT_S: Final = 3.0
+#: The interval between two reports that hold the log. Work that ends sooner needs none.
+_REPORT_S: Final = 2.0
+
+
+@contextmanager
+def holding_log(connect: Callable[[], SharedStore], name: str, endpoint: str) -> Iterator[None]:
+    """Keep the leader from trimming the log in etcd while this balancer migrates or copies a large catalog.
+
+    That takes minutes, and a busy cluster's log would have moved on after every attempt. The balancer reports
+    itself as a follower that has applied nothing, for which leaders of all releases wait.
+    """
+    status = FollowerStatus(bytes(16), name, endpoint, 0, 0, __version__, is_preparing=True)
+    transaction, is_done = Transaction(then=(Put(status_key(endpoint), encode(status)),)), threading.Event()
+
+    def report() -> None:
+        while not is_done.wait(_REPORT_S):
+            try:
+                with closing(connect()) as etcd:
+                    etcd.transact(transaction, _ETCD_TIMEOUT_S)
+            except DwsError as error:
+                _log.debug("cannot ask the leader to keep its log: %s", error)
+
+    thread = threading.Thread(target=report, name="dws-log-hold", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        thread.join()
 
 
 def run_with_peers(settings: BalancerSettings) -> bool:
