@@ -1,10 +1,8 @@
 """Batching of pages for transfers with limited memory: small pages in groups, large pages one by one."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Final, Protocol, TypeVar
 
-from dws.client.results import OnProgress
-from dws.errors import NotFound
 from dws.protocol.limits import FETCH_MAX_PAGES, KIB, MIB
 
 _SMALL_BYTES: Final = 256 * KIB
@@ -18,10 +16,6 @@ class Sized(Protocol):
     def name(self) -> str: ...
     @property
     def size(self) -> int: ...
-
-
-class _Client(Protocol):
-    def get_many(self, names: Sequence[str], on_progress: OnProgress) -> dict[str, bytes]: ...
 
 
 _Page = TypeVar("_Page", bound=Sized)
@@ -43,11 +37,3 @@ def grouped_by_size(pages: Iterable[_Page]) -> Iterator[list[_Page]]:
             yield [page]
     if group:
         yield group
-
-
-def get_batch(client: _Client, group: Sequence[Sized], on_progress: OnProgress = None) -> dict[str, bytes]:
-    """Download a batch of pages. Return {} if any is missing, so the caller can fetch them one by one."""
-    try:
-        return client.get_many([page.name for page in group], on_progress)
-    except NotFound:
-        return {}

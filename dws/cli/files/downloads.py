@@ -3,8 +3,8 @@
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, nullcontext
 from io import BufferedIOBase
 from itertools import groupby
 from operator import attrgetter
@@ -26,7 +26,7 @@ from dws.hazards import Hazard
 from dws.primitives.printable import shell_word
 from dws.protocol.limits import KIB
 from dws.runtime.spill import Sorter, SpilledList
-from dws.sdk.batching import get_batch, grouped_by_size
+from dws.sdk.batching import grouped_by_size
 from dws.sdk.inputs.target_file import TargetFile
 from dws.sdk.version_calls import find_by_id
 
@@ -260,12 +260,16 @@ def _write_page(
     target = plan.directory / page.path
     loses_link = not plan.is_named and target.is_symlink()
     is_replaced = loses_link or target.is_file()
-    with atomic_file(target, lambda: _modified_at(client, page, digest), is_named=plan.is_named) as file:
+    if not target.parent.is_dir():
+        target.parent.mkdir(parents=True, exist_ok=True)
+    with closing(TargetFile(target, is_named=plan.is_named)) as target_file:
+        file = target_file.open()
         if data is None:
             digest = client.download(page.name, file, on_progress=bar, version=page.version).digest
         else:
             digest = blake3(data).digest()
             file.write(data)
+        target_file.commit(_modified_at(client, page, digest))
     written.add(str(target), is_replaced=is_replaced)
     if loses_link:
         bar.warn(f"{target} was a symbolic link and is now a file; the link's target is unchanged")
@@ -281,11 +285,12 @@ def _modified_at(client: "Client", page: PageFile, digest: bytes) -> float:
 
 def _read_batch(client: "Client", group: Sequence[PageFile], bar: ProgressBar) -> dict[str, bytes]:
     """Return the content of small pages, or {} if they must be downloaded one by one."""
+    if len(group) == 1 or group[0].version:  # a batch can only read current versions
+        return {}
     try:
-        # A batch can only read current versions.
-        return get_batch(client, group, bar) if len(group) > 1 and not group[0].version else {}
+        return client.get_many([page.name for page in group], bar)
     except DwsError as error:
-        if not _affects_one_page(error):
+        if not (isinstance(error, NotFound) or _affects_one_page(error)):
             raise
         return {}
 
@@ -293,21 +298,6 @@ def _read_batch(client: "Client", group: Sequence[PageFile], bar: ProgressBar) -
 def _affects_one_page(error: DwsError) -> bool:
     """Return True for a lost or damaged page. Other errors, such as timeouts, would recur for every page."""
     return isinstance(error, IntegrityError) or error.reason == ErrorReason.NO_LIVE_COPY
-
-
-@contextmanager
-def atomic_file(
-    target: Path, modified: float | Callable[[], float] = 0.0, *, is_named: bool = True
-) -> Iterator[BinaryIO]:
-    """Open a `TargetFile` and create its directories. It is committed if the block succeeds.
-
-    If `modified` is a function, it is called after the block.
-    """
-    if not (folder := target.parent).is_dir():
-        folder.mkdir(parents=True, exist_ok=True)
-    with closing(TargetFile(target, is_named=is_named)) as file:
-        yield file.open()
-        file.commit(modified() if callable(modified) else modified)
 
 
 def _to_stdout(session: Session, client: "Client", pages: Sequence[tuple[str, int]]) -> int:

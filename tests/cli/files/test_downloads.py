@@ -156,14 +156,17 @@ def test_get_never_writes_outside_the_target_directory(run: Run, client: FakeCli
     assert not list(outside.iterdir())
 
 
-def test_a_failed_download_keeps_the_old_file(tmp_path: Path) -> None:
-    target = tmp_path / "page"
-    target.write_text("old")
-    with pytest.raises(errors.IntegrityError), downloads.atomic_file(target) as file:
+def test_a_failed_download_keeps_the_old_file(run, client, monkeypatch):
+    def download(name, file, **options):
         file.write(b"new")
-        raise errors.IntegrityError("digest")
-    assert target.read_text() == "old"
-    assert list(tmp_path.iterdir()) == [target]
+        raise errors.IntegrityError("wrong digest")
+
+    client.add("/page", b"new")
+    monkeypatch.setattr(client, "download", download)
+    Path("page").write_text("old")
+    assert "wrong digest" in run("get", "/page").stderr
+    assert Path("page").read_text() == "old"
+    assert not list(Path().glob(".*.part"))
 
 
 def test_binary_output_to_a_terminal_prints_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
