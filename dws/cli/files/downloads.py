@@ -5,7 +5,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, nullcontext
-from io import BufferedIOBase
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
@@ -313,17 +312,14 @@ def _to_stdout(session: Session, client: "Client", pages: Sequence[tuple[str, in
     return exits.OK
 
 
-class TerminalWarner(BufferedIOBase):
+class TerminalWarner:
     """A stream that writes to a terminal, and prints a warning if the data starts with binary content."""
 
     def __init__(self, terminal: IO[bytes]) -> None:
         self._terminal = terminal
         self._first = True
 
-    def writable(self) -> bool:
-        return True
-
-    def write(self, data: bytes | bytearray | memoryview, /) -> int:  # type: ignore[override]
+    def write(self, data: bytes | bytearray | memoryview, /) -> int:
         if self._first and b"\0" in bytes(data[: 4 * KIB]):
             output.warn("this page is binary and may garble the terminal; use -o FILE to save it to a file")
         self._first = False

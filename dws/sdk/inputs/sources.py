@@ -45,8 +45,6 @@ class BytesSource:
         self._data = data
 
     def read(self, offset: int, length: int) -> bytes:
-        if offset == 0 and length >= len(self._data):
-            return self._data
         return self._data[offset : offset + length]
 
 
