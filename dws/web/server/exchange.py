@@ -34,7 +34,7 @@ from dws.web.server.request_fields import (
     text_of,
 )
 from dws.web.server.tls import Tls
-from dws.web.server.writer import ClientGone, ContentRange
+from dws.web.server.writer import ClientGone, ContentRange, OutputQueue
 
 _log = logging.getLogger("dws.http.exchange")
 
@@ -63,14 +63,6 @@ class ServerContext(Protocol):
     def end_of_head(self) -> bytes: ...
 
 
-class Output(Protocol):
-    """The queue of a response's bytes. `ResponseWriter` describes the methods."""
-
-    def add(self, part: bytes | memoryview | ContentRange) -> None: ...
-    async def wait_writable(self) -> None: ...
-    async def drained(self) -> None: ...
-
-
 class Channel(Protocol):
     """What carries an exchange: an HTTP/1.1 connection, or one stream of an HTTP/2 connection."""
 
@@ -81,11 +73,11 @@ class Channel(Protocol):
     @property
     def service(self) -> ServerContext: ...
     @property
-    def writer(self) -> Output: ...
+    def writer(self) -> OutputQueue: ...
     @property
     def left(self) -> asyncio.Event: ...
     def send_continue(self) -> None: ...
-    def write(self, data: bytes | memoryview, /) -> None: ...
+    def write(self, data: bytes | memoryview | ContentRange, /) -> None: ...
     def has_client_closed(self) -> bool: ...
     def switch(self, exchange: "Exchange") -> bool: ...
     def wake(self) -> None: ...
@@ -437,8 +429,7 @@ class Stream:
         if not self._exchange.is_answered:
             self._left_bytes -= len(part)
             self._exchange.sent_bytes += len(part)
-            self._connection.writer.add(part)
-            self._connection.wake()
+            self._connection.write(part)
             if not self._left_bytes:
                 # HTTP/2 can then mark the last frame, and needs no further window for an empty one.
                 self.end()

@@ -10,7 +10,7 @@ from typing import Final
 from dws.web.server.exchange import CONTINUE, Exchange
 from dws.web.server.interfaces import IDLE_S, READ_BYTES, SLICE_BYTES, ClientConnection
 from dws.web.server.parser import RequestParser
-from dws.web.server.writer import PIECE_BYTES
+from dws.web.server.writer import PIECE_BYTES, ContentRange
 
 #: The slices and requests that one connection may process before it yields to the others.
 _TURN_STEPS: Final = range(64)
@@ -57,7 +57,7 @@ class Http1:
             self.writer.add(body)
         self._connection.wake()
 
-    def write(self, data: bytes | memoryview) -> None:
+    def write(self, data: bytes | memoryview | ContentRange) -> None:
         self.writer.add(data)
         self._connection.wake()
 

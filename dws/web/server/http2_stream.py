@@ -8,7 +8,7 @@ from dws.web.server.exchange import Exchange
 from dws.web.server.http2_messages import response_fields
 from dws.web.server.interfaces import ClientConnection
 from dws.web.server.nghttp2.session import PackedFields
-from dws.web.server.writer import PIECE_BYTES, ClientGone, ContentRange
+from dws.web.server.writer import PIECE_BYTES, ContentRange, OutputQueue
 
 
 class StreamOwner(Protocol):
@@ -20,8 +20,8 @@ class StreamOwner(Protocol):
     def wake(self, stream: "Http2Stream") -> None: ...
 
 
-class Http2Stream:
-    """The `Channel` and the `Output` of one exchange. It only queues the response; its owner sends it.
+class Http2Stream(OutputQueue):
+    """The `Channel` of one exchange. It only queues the response; its owner sends it.
 
     Attributes:
         is_continue_due: True if 100 Continue is waiting to be sent.
@@ -36,10 +36,9 @@ class Http2Stream:
     # Most streams never change most of these, so class attributes save time per request.
     is_continue_due = is_truncated = is_closed = False
     head: list[PackedFields] | None = None
-    waiting_bytes = consumed_bytes = recent_bytes = 0
+    consumed_bytes = recent_bytes = 0
     _is_cancelled = False
     _left: asyncio.Event | None = None
-    _changed: asyncio.Event | None = None
 
     def __init__(self, owner: StreamOwner, stream_id: int) -> None:
         connection = owner.connection
@@ -48,7 +47,7 @@ class Http2Stream:
         self.host, self.port = connection.host, connection.port
         self.active_at = connection.service.now
         self._owner = owner
-        self._waiting: deque[bytes | memoryview | ContentRange] = deque()
+        self._waiting = deque()
 
     # -- called by its exchange and the handler ------------------------------------------------------
 
@@ -79,16 +78,12 @@ class Http2Stream:
             self.head.append(response_fields(exchange.extra_lines))
         self.write(body)
 
-    def add(self, part: bytes | memoryview | ContentRange) -> None:
-        if size_bytes := len(part):
-            self._waiting.append(part)
-            self.waiting_bytes += size_bytes
+    def write(self, data: bytes | memoryview | ContentRange) -> None:
+        self.add(data)
         self._owner.wake(self)
 
-    write = add
-
     def write_now(self, data: bytes | memoryview) -> bool:
-        self.add(data)
+        self.write(data)
         return False
 
     def switch(self, exchange: Exchange) -> bool:
@@ -103,22 +98,15 @@ class Http2Stream:
     def abort(self) -> None:
         self.is_truncated = True
         self.head = None
-        self._discard()
+        self.discard()
         self.wake()
 
     def uploaded_bytes(self, exchange: Exchange) -> int:
         # A browser's uploads share one line unevenly, so a stream can be silent for minutes.
         return self._owner.uploaded_bytes
 
-    async def wait_writable(self) -> None:
-        while self.waiting_bytes >= PIECE_BYTES:
-            await self._change()
-        if self.is_closed:
-            raise ClientGone
-
-    async def drained(self) -> None:
-        while self.waiting_bytes:
-            await self._change()
+    def is_closing(self) -> bool:
+        return self.is_closed
 
     # -- called by its owner -------------------------------------------------------------------------
 
@@ -145,18 +133,4 @@ class Http2Stream:
         self._is_cancelled = True
         if self._left is not None:
             self._left.set()
-        self._discard()
-
-    def _discard(self) -> None:
-        self._waiting.clear()
-        self.waiting_bytes = 0
-        self._notify()
-
-    async def _change(self) -> None:
-        self._changed = self._changed or asyncio.Event()
-        await self._changed.wait()
-
-    def _notify(self) -> None:
-        if self._changed is not None:
-            self._changed.set()
-            self._changed = None
+        self.discard()

@@ -8,6 +8,7 @@ import asyncio
 import fcntl
 import sys
 import termios
+from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import suppress
 from socket import IPPROTO_TCP
@@ -81,20 +82,63 @@ def undelivered_bytes(transport: asyncio.WriteTransport, descriptor: int) -> int
     return transport.get_write_buffer_size() + in_kernel
 
 
-class ResponseWriter:
+class OutputQueue(ABC):
+    """The unsent output of a connection or of an HTTP/2 stream, for which its producers can wait."""
+
+    # Most queues never change these, so class attributes save time per request.
+    waiting_bytes = 0
+    is_blocked = False
+    """True while the socket is full, so that the asyncio transport has to buffer output."""
+    _changed: asyncio.Event | None = None
+    _waiting: deque[bytes | memoryview | ContentRange]
+
+    @abstractmethod
+    def is_closing(self) -> bool:
+        """Return True once nothing more can be sent."""
+
+    def add(self, part: bytes | memoryview | ContentRange) -> None:
+        if size_bytes := len(part):
+            self._waiting.append(part)
+            self.waiting_bytes += size_bytes
+
+    async def wait_writable(self) -> None:
+        """Wait until the queue has capacity for more output. Raises ClientGone."""
+        while self.waiting_bytes >= PIECE_BYTES:
+            await self._change()
+        if self.is_closing():
+            raise ClientGone
+
+    async def drained(self) -> None:
+        """Wait until all bytes have left the queue and the transport, or were discarded."""
+        while (self.waiting_bytes or self.is_blocked) and not self.is_closing():
+            await self._change()
+
+    def discard(self) -> None:
+        self._waiting.clear()
+        self.waiting_bytes = 0
+        self._notify()
+
+    async def _change(self) -> None:
+        self._changed = self._changed or asyncio.Event()
+        await self._changed.wait()
+
+    def _notify(self) -> None:
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
+
+
+class ResponseWriter(OutputQueue):
     """The output queue of one connection. `socket` is the transport's file descriptor."""
 
     def __init__(
         self, transport: asyncio.Transport, socket: int, tls: Tls | None, spare_buffers: SharedBudget
     ) -> None:
         self.tls = tls
-        self.waiting_bytes = 0
-        self.is_blocked = False
-        """True while the socket is full, so that the asyncio transport has to buffer output."""
         transport.set_write_buffer_limits(0)
         self._transport = transport
         self._socket = socket
-        self._waiting: deque[bytes | memoryview | ContentRange] = deque()
+        self._waiting = deque()
         self._sent_bytes = self._bytes_at_tick = 0
         #: Large pieces need a spare buffer, because one stays in memory if the client stalls.
         self._spare_buffer = Claim(spare_buffers)
@@ -102,12 +146,9 @@ class ResponseWriter:
         self._rate = MinimumRate()
         #: When the socket was last found full, and the bytes that the client had received until then.
         self._checked: tuple[float, int] | None = None
-        self._writable: asyncio.Event | None = None
-        self._drained: asyncio.Event | None = None
 
-    def add(self, part: bytes | memoryview | ContentRange) -> None:
-        self._waiting.append(part)
-        self.waiting_bytes += len(part)
+    def is_closing(self) -> bool:
+        return self._transport.is_closing()
 
     def piece_bytes(self) -> int:
         """Return how much to write at once."""
@@ -155,20 +196,14 @@ class ResponseWriter:
                     piece = self._piece()
                 self.waiting_bytes -= len(piece)
                 self.send(piece)
-        if self._writable is not None and not waiting:
-            self._writable.set()
-        if self._drained is not None:
-            self._notify_if_drained()
+        if self._changed is not None and not waiting:
+            self._notify()
 
     def unblock(self) -> None:
-        """Allow writing again and wake waiting senders, now that the transport's write buffer is empty."""
+        """Allow writing again, now that the transport's write buffer is empty."""
         self.is_blocked = False
-        self._notify_if_drained()
-
-    def _notify_if_drained(self) -> None:
-        if self._drained is not None and not (self.waiting_bytes or self.is_blocked):
-            self._drained.set()
-            self._drained = None
+        if not self._waiting:
+            self._notify()
 
     def _piece(self) -> bytes | memoryview:
         """Dequeue the next piece to write: several small parts joined, or one large part without copying."""
@@ -199,20 +234,6 @@ class ResponseWriter:
             self._waiting.popleft()
         return sent
 
-    async def wait_writable(self) -> None:
-        """Wait until the queue has capacity for more output. Raises ClientGone."""
-        if self.waiting_bytes >= PIECE_BYTES:
-            self._writable = asyncio.Event()
-            await self._writable.wait()
-        if self._transport.is_closing():
-            raise ClientGone
-
-    async def drained(self) -> None:
-        """Wait until the kernel has taken all bytes, or the connection is closed."""
-        if (self.waiting_bytes or self.is_blocked) and not self._transport.is_closing():
-            self._drained = self._drained or asyncio.Event()
-            await self._drained.wait()
-
     def is_stalled(self, now: float) -> bool:
         """Return True if the client has fallen below the minimum rate. Call this regularly."""
         if not self.is_blocked:
@@ -227,8 +248,4 @@ class ResponseWriter:
 
     def discard(self) -> None:
         self._spare_buffer.release()
-        self._waiting.clear()
-        self.waiting_bytes = 0
-        for event in (self._writable, self._drained):
-            if event is not None:
-                event.set()
+        super().discard()
