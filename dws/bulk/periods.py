@@ -35,16 +35,13 @@ class Period(NamedTuple):
     end: float = 0.0
 
     def covers(self, name: str, at: float) -> bool:
-        return self.start <= at <= self.end and _is_within(name, self.target)
+        is_within = name == self.target or name.startswith(self.target.removesuffix("/") + "/")
+        return is_within and self.start <= at <= self.end
 
     def origin_of(self, name: str, at: float) -> str:
         """Return the earlier name of a page that was stored at a time, if this move stored it, or ""."""
-        is_moved = self.destination and self.start <= at <= self.end and _is_within(name, self.destination)
+        is_moved = self.destination and self._replace(target=self.destination).covers(name, at)
         return self.target + name.removeprefix(self.destination) if is_moved else ""
-
-
-def _is_within(name: str, target: str) -> bool:
-    return name == target or name.startswith(target.removesuffix("/") + "/")
 
 
 async def log_period(client: ClientCalls, period: Period, by: str) -> None:

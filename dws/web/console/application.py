@@ -6,32 +6,24 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from dws.doctor.background import Doctor
 from dws.errors import DwsError
 from dws.hazards import Unsafe
 from dws.protocol.error_table import report_of
 from dws.routing.guards import guards_of_rules
 from dws.routing.rules import RuleSet
-from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
 from dws.web.base.content.reasons import explain, internal_reason
 from dws.web.base.link import ClusterLink
-from dws.web.base.log_reading import LogReading
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.console.api.call import Call, Services
 from dws.web.console.api.routes import dispatch, operation_name
-from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.caller import owner_of
 from dws.web.console.requests.responses import INERT, ISOLATED, send_error, send_json
 from dws.web.console.requests.seen import Seen
-from dws.web.console.services.downloads import Downloads
-from dws.web.console.services.file_sources import FileSources
-from dws.web.console.services.links import LINKS, Links
-from dws.web.console.services.site_runner import SiteRunner
+from dws.web.console.services.links import LINKS
 from dws.web.console.settings import ConsoleSettings
 from dws.web.monitoring.dashboard_page import DASHBOARD, dashboard_file
-from dws.web.monitoring.routes import MonitoringRoutes
 from dws.web.proxy.guard_checks import GuardChecks
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.proxies import Proxies
@@ -42,8 +34,6 @@ from dws.web.server.headers import READS, TEXT, HttpError
 from dws.web.server.request_fields import host_of
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
-from dws.web.sites.static.attribution import visitor_url
-from dws.web.sites.uploads import UploadHandler
 
 _log = logging.getLogger("dws.console")
 
@@ -68,22 +58,18 @@ class Assets:
     """
 
     def __init__(self) -> None:
-        page = (
-            (_STATIC / "index.html").read_text("utf-8").replace("{{panels}}", dashboard_file("panels.html"))
-        )
+        template = (_STATIC / "index.html").read_text("utf-8")
+        page = template.replace("{{panels}}", dashboard_file("panels.html"))
         self._files = {"/": ("text/html", page.encode())}
         for prefix, directory in (("/static/", _STATIC), ("/static/dashboard/", DASHBOARD)):
             for path in directory.rglob("*"):
-                if path.suffix in _STATIC_TYPES:
-                    self._files[f"{prefix}{path.relative_to(directory)}"] = (
-                        _STATIC_TYPES[path.suffix],
-                        path.read_bytes(),
-                    )
-
-    def __contains__(self, path: str) -> bool:
-        return path in self._files
+                if kind := _STATIC_TYPES.get(path.suffix):
+                    self._files[f"{prefix}{path.relative_to(directory)}"] = kind, path.read_bytes()
 
     def send(self, request: Exchange) -> None:
+        if request.path not in self._files:
+            raise HttpError(404, "there is no such page in the console")
+        request.operation = "asset"
         kind, content = self._files[request.path]
         etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
         headers = [
@@ -103,26 +89,8 @@ def _rules_in(config: ClusterConfig) -> RuleSet:
 
 class Console:
     def __init__(self, link: ClusterLink, settings: ConsoleSettings, spool: Path | None) -> None:
-        client, watch, balancer, permission = link.client, link.watch, link.balancer, link.permission()
-        links, sources = Links(link), FileSources(link)
-        self._services = Services(
-            client=client,
-            watch=watch,
-            authenticator=Authenticator(permission, watch),
-            uploads=lambda it: UploadHandler(it, settings.name, link.transfers, permission, send_error),
-            links=links,
-            sources=sources,
-            downloads=Downloads(link, links, sources),
-            sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
-            monitoring=MonitoringRoutes(
-                link.calls, balancer, settings.name, url_of=lambda name: visitor_url(name, watch.config)
-            ),
-            doctor=Doctor(balancer, settings.keys),
-            logs=LogReading(link, settings.keys),
-            key_file=settings.keys,
-            gateway_url=settings.gateway_url,
-            spool=spool,
-        )
+        watch, permission = link.watch, link.permission()
+        self._services = Services(link, permission, settings, settings.gateway_url, spool)
         self._assets = Assets()
         busy = "the console has too many requests in progress; retry later"
         self._transfers = link.transfers
@@ -202,8 +170,5 @@ class Console:
             with Claim(self._unverified, 1):
                 download = await services.links.verified(request)
             await services.downloads.send(request, download)
-        elif path in self._assets:
-            request.operation = "asset"
-            self._assets.send(request)
         else:
-            raise HttpError(404, "there is no such page in the console")
+            self._assets.send(request)

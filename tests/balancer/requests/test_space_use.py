@@ -1,6 +1,7 @@
 """The balancer splits the space into its parts, and its errors name the command that frees the largest."""
 
 import pytest
+from msgspec.structs import replace
 
 from dws.cli.diagnostics.overview import space_lines
 from dws.doctor.rules.cluster import Observations, examine
@@ -35,6 +36,7 @@ def test_status_has_the_four_parts_and_follows_removals() -> None:
     cluster.fsync()
     space = cluster.get(Status()).space
     assert breakdown_text(space) == "files 100 B, history 200 B, releases 100 B, unfinished uploads 100 B"
+    assert breakdown_text(replace(space, kept_bytes=0, upload_bytes=0)) == "files 100 B, releases 100 B"
 
 
 @pytest.mark.parametrize("part", LARGEST)

@@ -487,6 +487,47 @@ def test_page_refuses_to_restore_delete_publish_or_revoke_what_it_has_not_shown(
 
 @pytest.mark.slow
 @pytest.mark.release
+def test_page_refuses_to_move_edit_or_delete_contents_that_it_has_not_shown(
+    console, cluster, api, client, bucket
+):
+    client.put({f"{bucket}docs/a": b"a"})
+    console.sign_in(cluster.admin_key)
+    console.go("files", path=bucket)
+    console.click("Rename docs/")
+    console.sees("This moves 1 file.")
+    client.put({f"{bucket}docs/b": b"theirs"})
+    console.type("name", "public")
+    console.confirm("Rename")
+    is_refused(console, f"Files in {bucket}docs/ were added")
+
+    site = SimpleNamespace(api=api, bucket=f"{bucket}www/")
+    client.add_domain(f"{bucket[1:-1]}.test", to=bucket, allow_public=True)
+    deploy(site, b"first site")
+    for page, button in (
+        ({"path": site.bucket}, "Delete index.html"),
+        ({"name": f"{site.bucket}index.html"}, "Delete"),
+    ):
+        console.go("files", **page, site=site.bucket, release=1)
+        console.click(button)
+        api.ok(
+            "DELETE", "site", site=site.bucket, plan=api.ok("GET", "site-removal", site=site.bucket)["plan"]
+        )
+        deploy(site, b"later site")
+        console.confirm("Delete and publish")
+        is_refused(console, "That release was published or removed")
+    console.sees("later site")
+
+    console.go("files")
+    console.click(f"Delete the bucket {bucket[1:-1]}")
+    console.type("confirmation", bucket[1:-1])
+    client.put({f"{bucket}docs/c": b"theirs"})
+    console.confirm("Delete bucket")
+    is_refused(console, f"Files in {bucket} were added")
+    assert len(list(client.list(f"{bucket}docs/"))) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.release
 @also_over_https
 def test_user_can_find_and_withdraw_a_share_link(console, client, bucket, customer):
     client.put({(name := f"{bucket}offer.txt"): b"offer"})

@@ -18,14 +18,13 @@ from dws.tenancy import audit
 from dws.tenancy.records import ROOT, view_of
 from dws.tenancy.validation import checked_key_name
 from dws.web.console.api.call import Call, Document
-from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.parameters import Named, Parameters
 from dws.web.console.requests.seen import key_fact, shown
 
 _AUDIT_ENTRIES: Final = 200
 
 
-class _NewKey(Parameters):
-    name: str
+class _NewKey(Named):
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
     deploy: tuple[str, ...] = ()
@@ -39,8 +38,7 @@ class _NewKey(Parameters):
     upstreams: tuple[str, ...] = ()
 
 
-class _KeyQuery(Parameters):
-    name: str
+class _KeyQuery(Named):
     since: Annotated[float, Meta(ge=0, le=TIME_MAX)] | None = None
 
 

@@ -12,7 +12,7 @@ from dws.access.visibility import is_listable, patterns_in, published_at, visibi
 from dws.protocol.names import folders_above
 from dws.sdk.config_calls import BucketInfo, bucket_infos_in
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.history import HistoryPolicy, folder_of, history_of
+from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.passwords import is_folder_prefix
 from dws.tenancy.records import ENABLED, ROOT, bucket_page
 from dws.tenancy.records.views import selected
@@ -20,14 +20,13 @@ from dws.tenancy.redirects import redirecting_to, redirects_by_folder, redirects
 from dws.tenancy.validation import checked_bucket
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
-from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.parameters import Named
 from dws.web.console.requests.seen import Fact, history_fact, settings_fact, shown
 
 
-class _Settings(Parameters):
+class _Settings(Named):
     """A setting that is None keeps its current value, or gets its default in a new bucket."""
 
-    name: str
     public: bool | None = None
     quota_bytes: int | None = None
     history_s: Annotated[int, Meta(ge=0)] | Literal["forever"] | None = None
@@ -86,7 +85,7 @@ def folder_document(call: Call, folder: str, *facts: Fact) -> Document:
         "listable": any(is_listable(config, name) for name in (folder, *inner)),
         "password_for": password_for(call, folder),
         "has_inner_passwords": folder in _folders_above_passwords(config),
-        "history_s": _period(policy),
+        "history_s": "forever" if policy.keep_s == inf else int(policy.keep_s),
         "is_versioned": policy.versioning == ENABLED,
         # Each bucket below the root has a history of its own.
         **shown(*facts, *([] if folder == ROOT else [history_fact(config, folder)])),
@@ -126,7 +125,3 @@ async def _bucket_document(call: Call, info: BucketInfo) -> Document:
         "is_removed": bool(settings and settings.removed_at),
         "may_delete": is_in_use and await may_delete(call, f"/{info.name}/", is_bucket=True),
     }
-
-
-def _period(policy: HistoryPolicy) -> int | str:
-    return "forever" if policy.keep_s == inf else int(policy.keep_s)

@@ -9,10 +9,14 @@ from msgspec import Struct
 from dws.deploy.site import Site
 from dws.doctor.background import Doctor
 from dws.sdk.async_client import AsyncClient
-from dws.sdk.transport.config_watch import ConfigWatch
+from dws.sdk.client import Client
+from dws.web.base.auth.permission import Permission
+from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
+from dws.web.base.settings import ProcessSettings
 from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.responses import send_error
 from dws.web.console.requests.seen import Fact, GuardedClient, Seen, file_fact, history_fact
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
@@ -21,35 +25,38 @@ from dws.web.console.services.site_runner import SiteRunner
 from dws.web.monitoring.routes import MonitoringRoutes
 from dws.web.server.bodies import BodyReader
 from dws.web.server.exchange import Exchange
+from dws.web.sites.static.attribution import visitor_url
 from dws.web.sites.uploads import UploadHandler
 
 _Result = TypeVar("_Result")
 
 
-class Services(Struct, frozen=True, kw_only=True):
+class Services:
     """The long-lived objects that all requests share.
 
     Attributes:
         client: A client with a node's rights. A handler must check the caller's rights before it uses this.
-        uploads: Returns a handler that writes with the given client.
         gateway_url: The URL at which visitors reach the HTTP gateway, or "" if it is unknown.
         spool: The directory for the files of deploys, or None for the system's temporary directory.
     """
 
-    client: AsyncClient
-    watch: ConfigWatch
-    authenticator: Authenticator
-    uploads: Callable[[AsyncClient], UploadHandler]
-    links: Links
-    sources: FileSources
-    downloads: Downloads
-    sites: SiteRunner
-    monitoring: MonitoringRoutes
-    doctor: Doctor
-    logs: LogReading
-    key_file: Path | None = None
-    gateway_url: str
-    spool: Path | None
+    def __init__(
+        self, link: ClusterLink, permission: Permission, settings: ProcessSettings, gateway_url: str,
+        spool: Path | None,
+    ) -> None:  # fmt: skip
+        self.client, self.watch = link.client, link.watch
+        self.key_file, self.gateway_url, self.spool = settings.keys, gateway_url, spool
+        self.authenticator = Authenticator(permission, link.watch)
+        self.uploads: Callable[[AsyncClient], UploadHandler]
+        self.uploads = lambda it: UploadHandler(it, settings.name, link.transfers, permission, send_error)
+        self.links, self.sources = Links(link), FileSources(link)
+        self.downloads = Downloads(link, self.links, self.sources)
+        self.sites = SiteRunner(Client(link.balancer, key=link.key, place=settings.place))
+        self.monitoring = MonitoringRoutes(
+            link.calls, link.balancer, settings.name, url_of=lambda name: visitor_url(name, link.watch.config)
+        )
+        self.doctor = Doctor(link.balancer, settings.keys)
+        self.logs = LogReading(link, settings.keys)
 
 
 class Call(Struct, frozen=True):

@@ -148,9 +148,8 @@ async def abandon_bulk_change(call: Call, query: _Id) -> Document:
 
 def _fact(change: BulkChange) -> Fact:
     """Return the state of a change. A later change of the same files has the same id."""
-    return Fact(
-        "run", f"{change.started_at} {change.is_running}", "this change was started again, or stopped"
-    )
+    state = f"{change.started_at} {change.is_running}"
+    return Fact("run", state, "this change was started again, or stopped")
 
 
 async def _visible(call: Call) -> list[BulkChange]:

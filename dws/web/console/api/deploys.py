@@ -33,7 +33,7 @@ from dws.web.console.services.spool import (
     receive_edit,
     receive_file,
     receive_files,
-    receive_zip,
+    unpack_zip,
 )
 from dws.web.server.budget import Claim
 
@@ -121,9 +121,9 @@ async def deploy(call: Call, query: _Deploy) -> Document:
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
     async with spool(call) as (directory, wait_for_turn):
         if query.format == "zip":
-            files = await receive_zip(
-                call.reader, prefix[:-1], directory, warnings.append, wait_for_turn, call.in_thread
-            )
+            packed = await receive_file(call.reader, directory)
+            await wait_for_turn()
+            files = await call.in_thread(lambda: unpack_zip(packed, prefix[:-1], warnings.append))
         else:
             files = await receive_files(call.reader, prefix[:-1], directory)
             await wait_for_turn()
@@ -147,10 +147,9 @@ async def edit_file(call: Call, query: _FileEdit) -> Document:
         local = await receive_file(call.reader, directory)
         await wait_for_turn()
         plan = [PlannedFile(prefix[:-1] + query.path, local, local.stat().st_size)]
+        warnings = await _warnings(call, prefix, plan)
         # The caller has named this one file, so it is meant even if it is hidden.
-        return await _edit(
-            call, query, prefix, plan, await _warnings(call, prefix, plan), include_hidden=True
-        )
+        return await _edit(call, query, prefix, plan, warnings, include_hidden=True)
 
 
 async def edit_files(call: Call, query: _Edits) -> Document:
@@ -218,5 +217,4 @@ async def _publish(
 ) -> Document:
     (domains, result), notices = await call.on_site(prefix, lambda it: (it.domains(), make_release(it)))
     document = release_document(call, result.release, domains, may_deploy=True)
-    document["warnings"] = warnings + notices
-    return document | {"site": prefix, "is_new": result.is_new}
+    return document | {"site": prefix, "is_new": result.is_new, "warnings": warnings + notices}

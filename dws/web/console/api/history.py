@@ -23,7 +23,7 @@ from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Accepting, FolderChange, file_document
 from dws.web.console.api.serving import why_unseen
-from dws.web.console.requests.parameters import Parameters, version_in
+from dws.web.console.requests.parameters import Named, version_in
 from dws.web.console.requests.seen import file_fact, fingerprint, shown
 
 UNDO_MAX_CHANGES: Final = 100_000
@@ -33,8 +33,7 @@ _MOVES_MAX: Final = 3
 _MOVE_MAX_S: Final = 86_400
 
 
-class _Versions(Parameters):
-    name: str
+class _Versions(Named):
     cursor: str = ""
 
 

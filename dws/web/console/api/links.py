@@ -80,9 +80,8 @@ async def list_links(call: Call, query: _Listing) -> Document:
     for prefix in [""] if ROOT in folders else sorted(set(map(links.id_prefix, folders))):
         async for name, link, record in links.stored(prefix, query.cursor):
             is_inside = name == query.path or (query.path.endswith("/") and name.startswith(query.path))
-            if not (
-                is_inside and _may_withdraw(caller, name, link) and await _is_live(call, name, link, record)
-            ):
+            is_shown = is_inside and _may_withdraw(caller, name, link)
+            if not (is_shown and await _is_live(call, name, link, record)):
                 continue
             if len(found) == _PAGE_ENTRIES:
                 return {"links": found, "cursor": found[-1]["id"]}
@@ -114,9 +113,8 @@ async def _is_live(call: Call, name: str, link: Link, record: Record) -> bool:
         return False
     if record.size:
         link = replace(link, only=(await call.client.get(record.name)).decode())
-    return not await call.services.downloads.has_ended(
-        Download(name, link, maker_of(link, call.caller.config))
-    )
+    download = Download(name, link, maker_of(link, call.caller.config))
+    return not await call.services.downloads.has_ended(download)
 
 
 async def _make_room(call: Call, name: str) -> None:

@@ -10,19 +10,15 @@ from dws.tenancy.proxy_health import ProxyInfo
 from dws.tenancy.records import Domain, Proxy, page_of
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.sites import certificate_summary, site_url
-from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.parameters import Named
 from dws.web.console.requests.seen import Fact, settings_fact, shown
 
 
-class _Name(Parameters):
-    name: str
-
-
-class _Removal(_Name):
+class _Removal(Named):
     allow_public: bool = False
 
 
-class _Options(_Name):
+class _Options(Named):
     """An option that is None keeps its current value, or gets its default in a new proxy."""
 
     on: tuple[str, ...] | None = None

@@ -9,27 +9,19 @@ from dws.protocol.namespace import OBJECTS, Kind
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.validation import unicode_host
 from dws.web.console.api.call import Call, Document
-from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.parameters import Named, SiteName
 from dws.web.console.requests.seen import Fact, read_contents, shown
 
 
-class _Bucket(Parameters):
-    name: str
-
-
-class _ConfirmedBucket(_Bucket):
+class _ConfirmedBucket(Named):
     plan: str
 
 
-class _Site(Parameters):
-    site: str
-
-
-class _ConfirmedSite(_Site):
+class _ConfirmedSite(SiteName):
     plan: str
 
 
-async def preview_bucket(call: Call, query: _Bucket) -> Document:
+async def preview_bucket(call: Call, query: Named) -> Document:
     return await _preview(call, _bucket_target(call, query.name))
 
 
@@ -37,7 +29,7 @@ async def remove_bucket(call: Call, query: _ConfirmedBucket) -> Document:
     return await _remove(call, _bucket_target(call, query.name), query.plan)
 
 
-async def preview_site(call: Call, query: _Site) -> Document:
+async def preview_site(call: Call, query: SiteName) -> Document:
     return await _preview(call, Target.of_site(query.site))
 
 

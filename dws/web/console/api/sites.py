@@ -35,15 +35,11 @@ from dws.web.console.api.buckets import password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.caller import Caller
-from dws.web.console.requests.parameters import Consenting, Parameters
+from dws.web.console.requests.parameters import Consenting, Parameters, SiteName
 from dws.web.console.requests.seen import Fact, live_fact, release_fact, settings_fact, shown
 
 _LISTED_CHANGES: Final = 500
 _PROBLEMS: Final = (CertificateState.FAILED, CertificateState.EXPIRING, CertificateState.EXPIRED)
-
-
-class SiteName(Parameters):
-    site: str
 
 
 class SiteRelease(SiteName):

@@ -25,6 +25,14 @@ class Parameters(Struct, forbid_unknown_fields=True):
         return {name: value for name, value in msgspec.structs.asdict(self).items() if value is not None}
 
 
+class Named(Parameters):
+    name: str
+
+
+class SiteName(Parameters):
+    site: str
+
+
 class Consenting(Parameters, kw_only=True):
     """The parameters that accept the hazards of a change."""
 

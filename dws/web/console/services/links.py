@@ -170,7 +170,6 @@ class Links:
 
     async def stored(self, id_prefix: str, after: str = "") -> AsyncIterator[tuple[str, Link, Record]]:
         """Yield the file or folder, the link and the record of each share link, in the order of their ids."""
-        async for record in pages_of(
-            self._client, SHARE_LINKS + id_prefix, after=SHARE_LINKS + after
-        ).records():
+        pager = pages_of(self._client, SHARE_LINKS + id_prefix, after=SHARE_LINKS + after)
+        async for record in pager.records():
             yield record.extra["name"], msgspec.json.decode(record.extra["link"], type=Link), record

@@ -5,7 +5,7 @@ A folder arrives as a line of JSON that lists the files, followed by their conte
 temporary files are numbered: a path from the request never becomes a path on the disk.
 """
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
@@ -93,16 +93,10 @@ async def receive_file(reader: BodyReader, directory: Path) -> Path:
     return path
 
 
-async def receive_zip(
-    reader: BodyReader, site: str, directory: Path, tell: Callable[[str], None],
-    before_unpacking: Callable[[], Awaitable[None]],
-    run: Callable[[Callable[[], list[PlannedFile]]], Awaitable[list[PlannedFile]]],
-) -> list[PlannedFile]:  # fmt: skip
-    """Unpack the zip in a request body to `directory`, in a thread of `run`. `tell` gets user messages."""
-    packed, limits = await receive_file(reader, directory), ZipLimits(DEPLOY_MAX_FILES, DEPLOY_MAX_BYTES)
-    await before_unpacking()
+def unpack_zip(packed: Path, site: str, tell: Callable[[str], None]) -> list[PlannedFile]:
+    """Unpack a received zip file into its directory. This blocks. `tell` gets messages for the user."""
     with _writing():
-        return await run(lambda: unpack(packed, site, directory, limits, tell))
+        return unpack(packed, site, packed.parent, ZipLimits(DEPLOY_MAX_FILES, DEPLOY_MAX_BYTES), tell)
 
 
 @contextmanager

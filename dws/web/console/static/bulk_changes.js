@@ -4,8 +4,7 @@ import {get, remove} from "./api.js";
 import {dws} from "./commands.js";
 import {$} from "./dashboard/dom.js";
 import {openDialog} from "./dialog.js";
-import {refresh} from "./routing.js";
-import {actions, button, command, el, fill, message, notify, text} from "./ui.js";
+import {actions, button, command, el, fill, message, reportChange, text} from "./ui.js";
 import {exactDate} from "./wording.js";
 
 const REPEAT_MS = 5000;
@@ -33,8 +32,7 @@ function banner(change) {
     line: () => dws("bulk", "abandon", change.id), submit: "Abandon", isDestructive: true,
     run: async () => {
       await remove("bulk-changes", {id: change.id, seen: change.seen});
-      refresh();
-      notify(`Abandoned the ${subject}.`);
+      reportChange(`Abandoned the ${subject}.`);
     },
   });
   return message("warn", actions(text(`The ${subject} ${state}`), button("Abandon", abandon, "", subject)), !change.is_running && command(change.command));

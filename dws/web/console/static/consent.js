@@ -3,10 +3,9 @@
 import {inFormWords} from "./error_wording.js";
 import {checkbox, el, fill, input} from "./ui.js";
 
-const OPTION = "allow_losses";
 const NAMED_MAX = 10;
 
-export const needsConsent = (error, option = OPTION) => error.hazards?.every(each => each.option) ?? error.option === option;
+export const needsConsent = error => error.hazards?.every(each => each.option);
 
 export function hazardText({text, names, remedy}) {
   const more = names.length > NAMED_MAX ? ` and ${(names.length - NAMED_MAX).toLocaleString("en")} more` : "";
@@ -15,7 +14,7 @@ export function hazardText({text, names, remedy}) {
 }
 
 // `box` belongs in the dialog. `run` passes the user's answer to a request, and asks if the API refuses it.
-export function consent(option = OPTION) {
+export function consent(option = "allow_losses") {
   const box = el("div", {class: "stack message warn", hidden: true}), agreed = input(option, {type: "checkbox", required: true});
   let answer = {};
   const clear = () => {
@@ -23,19 +22,17 @@ export function consent(option = OPTION) {
     answer = {};
     fill(box).hidden = true;
   };
-  // The answer covers only the hazards that were shown. Without a list of them, it is `option`.
-  const ask = (reason, hazards) => {
-    for (const each of hazards ?? [{option}]) {
-      answer[each.option] = each.option !== "allow_secret" || [...answer.allow_secret ?? [], ...each.names];
-    }
+  // The answer covers only the hazards that were shown.
+  const ask = hazards => {
+    for (const each of hazards) answer[each.option] = each.option !== "allow_secret" || [...answer.allow_secret ?? [], ...each.names];
     agreed.checked = false;
-    const texts = hazards?.map(hazardText) ?? [`${reason}.`];
+    const texts = hazards.map(hazardText);
     fill(box, texts.map(each => el("p", {class: "text"}, inFormWords(each, box.closest("form")))), checkbox("I have read the warning. Publish anyway.", agreed)).hidden = false;
     return answer;
   };
   const run = request => request(agreed.checked ? answer : {}).catch(error => {
-    if (!needsConsent(error, option)) throw error;
-    ask(error.message, error.hazards);
+    if (!needsConsent(error)) throw error;
+    ask(error.hazards);
     throw new Error("Nothing was published yet.");
   });
   const flags = () => agreed.checked && Object.entries(answer).flatMap(([name, value]) => {

@@ -4,7 +4,7 @@ import {inFormWords} from "./error_wording.js";
 import {button, el, fill} from "./ui.js";
 import {loadedPages} from "./visits.js";
 
-const loadingState = () => el("div", {class: "state-message loading", role: "status"}, "Loading…");
+export const loadingState = () => el("div", {class: "state-message loading", role: "status"}, "Loading…");
 export const emptyState = (...children) => el("div", {class: "state-message"}, el("p", {}, children));
 const errorState = (error, retry) =>
   el("div", {class: "state-message", role: "alert"}, el("p", {}, inFormWords(error.message)), button("Try again", retry));

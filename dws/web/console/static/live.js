@@ -2,7 +2,7 @@
 
 import {open, urlOf} from "./api.js";
 import {$} from "./dashboard/dom.js";
-import {emptyState} from "./lists.js";
+import {emptyState, loadingState} from "./lists.js";
 import {el, fill} from "./ui.js";
 import {exactDate} from "./wording.js";
 
@@ -48,7 +48,7 @@ function redraw(node, content) {
 // Return an element that shows `render(document)` for a route of the API, and asks again every `everyMs`.
 // `first` is a document that the caller already has. The element's method `reload` discards the current document.
 export function live(route, render, {query, first, everyMs = 5000, timeoutMs = 10_000} = {}) {
-  const node = el("div", {class: "loader updated"}, el("div", {class: "state-message loading", role: "status"}, "Loading…"));
+  const node = el("div", {class: "loader updated"}, loadingState());
   const part = {node, loadedAt: 0, dueAt: 0, error: "", isLoading: false};
   let shown, latest = 0;
   const show = found => {

@@ -1,6 +1,7 @@
 // Sends the files of a deploy or an edit in one request.
 
 import {upload, withRetries} from "./api.js";
+import {refresh} from "./routing.js";
 import {el} from "./ui.js";
 
 export const progressBar = () => el("progress", {value: "0", hidden: true, "aria-label": "Upload"});
@@ -19,7 +20,10 @@ export function sendRelease(method, url, body, {onProgress, signal, seen}) {
     isSent = sentBytes === body.size;
     onProgress?.(sentBytes);
   };
-  return withRetries(() => upload(method, url, body, {onProgress: track, signal, seen}), signal, () => body.size > 0 && !isSent);
+  return withRetries(() => upload(method, url, body, {onProgress: track, signal, seen}), signal, () => body.size > 0 && !isSent).catch(error => {
+    if (error.status === 412) refresh();
+    throw error;
+  });
 }
 
 export async function sendFiles(url, body, progress, signal, seen) {

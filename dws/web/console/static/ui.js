@@ -3,7 +3,7 @@
 import {commandHint} from "./commands.js";
 import {make} from "./dashboard/dom.js";
 import {inFormWords} from "./error_wording.js";
-import {baseName, hrefOf, parentOf, visible} from "./routing.js";
+import {baseName, hrefOf, parentOf, refresh, visible} from "./routing.js";
 
 // Like `make`, but an attribute such as `onclick` adds a listener, and children may be nested arrays or falsy.
 export function el(tag, attributes = {}, ...children) {
@@ -99,4 +99,10 @@ export const notifyOfError = error => notify(inFormWords(error.message), {tone: 
 export function notify(outcome, {tone = "good", line, more = [], reverse, offer} = {}) {
   const region = fill(document.getElementById("notice"), message(tone, actions(outcome, reverse && button("Undo this", reverse), offer), line && command(line)), warnings(more));
   region.scrollIntoView({block: "nearest"});
+}
+
+// Show the page again with the result of a change, and report its outcome like `notify`.
+export function reportChange(outcome, options) {
+  refresh();
+  notify(outcome, options);
 }

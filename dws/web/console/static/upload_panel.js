@@ -92,7 +92,7 @@ export async function startUpload(folder, picked) {
       return await start({}, new AbortController().signal);
     } catch (error) {
       if (!needsConsent(error)) throw error;
-      asking.ask(error.message, error.hazards);
+      asking.ask(error.hazards);
     }
   }
   openDialog(`Upload to ${folder.path}`, {body: [hidden.control, asking.box], line, submit: "Upload", run: signal => asking.run(accepted => start(accepted, signal))});

@@ -5,8 +5,7 @@ import {dws} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, loader, table} from "../lists.js";
 import {live} from "../live.js";
-import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, el, field, input, message, notify, pill, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, el, field, input, message, pill, reportChange, sub, text} from "../ui.js";
 import {date} from "../wording.js";
 
 const COLUMNS = ["Receiver", "Gets", "State", ["Last sent", DATE], BUTTONS];
@@ -37,8 +36,7 @@ function addDialog() {
     line, submit: "Add",
     run: async () => {
       const added = await post("alerts", {url: url.value, heartbeat: heartbeat.checked}), shown = added.receiver.url;
-      refresh();
-      notify(added.is_new ? `Added ${shown}. Test it to check that messages arrive.` : `${shown} was already added.`,
+      reportChange(added.is_new ? `Added ${shown}. Test it to check that messages arrive.` : `${shown} was already added.`,
         {line: line(), more: added.warnings});
     },
   });
@@ -65,8 +63,7 @@ function removeDialog({id, url, heartbeat}, receivers) {
     line, submit: "Remove", isDestructive: true,
     run: async () => {
       await remove("alerts", {id});
-      refresh();
-      notify(`Removed ${url}.`, {line: line()});
+      reportChange(`Removed ${url}.`, {line: line()});
     },
   });
 }

@@ -4,8 +4,7 @@ import {patch, post} from "../api.js";
 import {dws, periodArgument} from "../commands.js";
 import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
-import {refresh} from "../routing.js";
-import {checkbox, el, field, fill, input, message, notify, select} from "../ui.js";
+import {checkbox, el, field, fill, input, message, reportChange, select} from "../ui.js";
 import {DAY_S, isPartlyPublic, period} from "../wording.js";
 
 const UNITS = {TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20};
@@ -52,8 +51,7 @@ export function newBucketDialog() {
     run: async () => {
       // The visibility is always sent, because an existing folder of this name would otherwise keep its own.
       const bucket = await asking.run(answer => post("buckets", {name: name.value, public: false, ...form.changes(), ...answer}));
-      refresh();
-      notify(`Created the bucket ${bucket.name}.`, {line: line()});
+      reportChange(`Created the bucket ${bucket.name}.`, {line: line()});
     },
   });
 }
@@ -77,8 +75,7 @@ export function bucketSettingsDialog(bucket) {
     run: async () => {
       if (!Object.keys(form.changes()).length) return;
       await asking.run(answer => patch("buckets", {name: bucket.path, seen: bucket.seen, ...form.changes(), ...answer}));
-      refresh();
-      notify(`Changed the settings of ${bucket.name}.`, {line: line()});
+      reportChange(`Changed the settings of ${bucket.name}.`, {line: line()});
     },
   });
 }

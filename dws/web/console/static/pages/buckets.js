@@ -27,7 +27,7 @@ const withRedirects = (domains, redirects) => [...domains, ...redirects.map(host
 
 function row(bucket, session) {
   const name = link(folderLabel(bucket), "files", {path: bucket.path});
-  if (bucket.path === "/") return [[name, sub("Files outside the buckets")], "", "", visibility(bucket), historyText(bucket), ""];
+  if (bucket.path === "/") return [[name, sub("Files outside the buckets")], "", "", visibility({...bucket, has_inner_passwords: false}), historyText(bucket), ""];
   const isCounted = bucket.name !== undefined;
   const buttons = actions(
     session.is_admin && button("Settings", () => bucketSettingsDialog(bucket), "quiet", `of ${bucket.name}`), deleteBucketButton(bucket));

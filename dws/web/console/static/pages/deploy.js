@@ -7,7 +7,7 @@ import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
 import {acceptDrops, chooseFiles, isHidden, topNames} from "../picking.js";
-import {hrefOf, navigate, refresh} from "../routing.js";
+import {hrefOf, navigate} from "../routing.js";
 import {filesBody, progressBar, sendFiles} from "../site_upload.js";
 import {actions, button, checkbox, el, field, fill, input, message, notify, text, warnings} from "../ui.js";
 import {hiddenFilesChoice} from "../upload_panel.js";
@@ -55,7 +55,7 @@ function deployDialog(session, site, source) {
   let hazards = [], seen;
   const askIfNeeded = () => {
     asking.clear();
-    if (hazards.length && hazards.every(each => each.option) && !isPreview.checked) asking.ask("", hazards);
+    if (hazards.length && hazards.every(each => each.option) && !isPreview.checked) asking.ask(hazards);
   };
   isPreview.addEventListener("change", askIfNeeded);
   const review = reviewer(source, choices, found => {
@@ -160,7 +160,4 @@ const findings = found => [
 ];
 
 const send = (source, {seen, ...query}, progress, signal, edited) =>
-  sendFiles(urlOf("deploys", {...query, format: source.format}), source.body(query, edited), progress, signal, seen).catch(error => {
-    if (error.status === 412) refresh();
-    throw error;
-  });
+  sendFiles(urlOf("deploys", {...query, format: source.format}), source.body(query, edited), progress, signal, seen);

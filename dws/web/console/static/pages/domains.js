@@ -6,8 +6,7 @@ import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, loader, table} from "../lists.js";
 import {live} from "../live.js";
-import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, declared, el, field, fill, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, declared, el, field, fill, input, link, message, note, pill, reportChange, siteLink, sub, text} from "../ui.js";
 import {date} from "../wording.js";
 
 export const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
@@ -46,8 +45,7 @@ export function rulesCard() {
 
 async function retry(host) {
   await post("certificate-retries", {host});
-  refresh();
-  notify(`A gateway now orders a certificate for ${host}.`, {line: dws("cert", "retry", host)});
+  reportChange(`A gateway now orders a certificate for ${host}.`, {line: dws("cert", "retry", host)});
 }
 
 async function addDialog(site) {
@@ -67,8 +65,7 @@ async function addDialog(site) {
     line, submit: "Add",
     run: async () => {
       const added = await asking.run(answer => post("domains", {host: host.value, site, move: move.checked, seen: existing()?.seen, ...answer}));
-      refresh();
-      notify(`Added the domain ${added.host}.`, {line: line()});
+      reportChange(`Added the domain ${added.host}.`, {line: line()});
     },
   });
 }
@@ -84,8 +81,7 @@ function removeDialog(host, target, proxies, seen) {
     line, submit: "Remove", isDestructive: true,
     run: async () => {
       await asking.run(answer => remove("domains", {host, seen, ...answer}));
-      refresh();
-      notify(`Removed the domain ${host}.`, {line: line()});
+      reportChange(`Removed the domain ${host}.`, {line: line()});
     },
   });
 }

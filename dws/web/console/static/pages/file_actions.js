@@ -7,7 +7,7 @@ import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
 import {baseName, isFolder, isPasswordFile, parentOf, refresh} from "../routing.js";
-import {copyText, copyable, el, field, fill, note, notify, select} from "../ui.js";
+import {copyText, copyable, el, field, fill, note, notify, reportChange, select} from "../ui.js";
 import {DAY_S, date, exactDate, files, period, recoveryText} from "../wording.js";
 
 const SHARE_PERIODS = [600, 3600, DAY_S, 7 * DAY_S];
@@ -72,8 +72,7 @@ export async function workThrough(kind, names, {done, progress, signal, partOf},
     if (!count && !signal.aborted) throw error;
     hasChanged = Boolean(count);
     const outcome = `Stopped after ${kind === "rm" ? "deleting" : "moving"} ${count.toLocaleString("en")} of ${total}.`;
-    refresh();
-    notify(outcome, {tone: "warn"});
+    reportChange(outcome, {tone: "warn"});
     throw signal.aborted ? new Error(outcome) : Object.assign(error, {message: `${outcome} ${error.message}`});
   } finally {
     if (start && hasChanged) await record({...whole, ...start});
@@ -147,8 +146,7 @@ export async function deleteDialog(items, folder) {
     run: async signal => {
       await asking.run(answer => workThrough("rm", names, {done, progress, signal, partOf},
         name => isFolder(name) ? remove("folder", {path: name, seen: seenOf(name), ...answer}, signal) : deleteFile(name, seenOf(name), answer, isOne)));
-      refresh();
-      notify(`Deleted ${isOne ? names[0] : subjectOf(names)}.`, {line: line && line()});
+      reportChange(`Deleted ${isOne ? names[0] : subjectOf(names)}.`, {line: line && line()});
     },
   });
 }
@@ -168,8 +166,7 @@ export function restoreDialog(version, folder) {
     line, submit: "Restore",
     run: async () => {
       const {warnings} = await asking.run(answer => post("versions", {name: version.name, version: version.version, seen, allow_unseen: false, ...answer}));
-      refresh();
-      notify(`Restored ${version.name}.`, {line: line(), more: warnings});
+      reportChange(`Restored ${version.name}.`, {line: line(), more: warnings});
     },
   });
 }

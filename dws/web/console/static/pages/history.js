@@ -6,8 +6,8 @@ import {consent, needsConsent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, NUMBER, changeList, loader, pagedTable, table} from "../lists.js";
-import {baseName, refresh} from "../routing.js";
-import {actions, button, card, command, crumbsTo, el, field, heading, input, link, linkButton, message, note, notify, notifyOfError, sub, warnings} from "../ui.js";
+import {baseName} from "../routing.js";
+import {actions, button, card, command, crumbsTo, el, field, heading, input, link, linkButton, message, note, notifyOfError, reportChange, sub, warnings} from "../ui.js";
 import {exactDate, files, hasHistory, historyText, recoveryText} from "../wording.js";
 import {NO_FOLDERS, folderLabel} from "./buckets.js";
 import {restoreDialog} from "./file_actions.js";
@@ -122,9 +122,9 @@ async function undoDialog(folder, to) {
   const {path} = folder, asking = consent("allow_public");
   // The review checks exposure first, and secrets once that is accepted.
   const preview = (shown, answer) => get("undo", {path, to, allow_unseen: false, ...answer}).catch(error => {
-    if (!error.hazards || !needsConsent(error) || shown.length > HAZARDS_MAX) throw error;
+    if (!needsConsent(error) || shown.length > HAZARDS_MAX) throw error;
     const hazards = [...shown, ...error.hazards];
-    return preview(hazards, asking.ask("", hazards));
+    return preview(hazards, asking.ask(hazards));
   });
   const plan = await preview([], {});
   const total = Object.values(plan.counts).reduce((sum, each) => sum + each, 0);
@@ -141,8 +141,7 @@ async function undoDialog(folder, to) {
   ];
   const run = async () => {
     const result = await asking.run(answer => post("undo", {path, to, plan: plan.plan, allow_unseen: false, ...answer}));
-    refresh();
-    notify(`Restored ${path} to ${exactDate(to)}.`, {line: line(), more: result.warnings, reverse: () => undoDialog(folder, result.started_at)});
+    reportChange(`Restored ${path} to ${exactDate(to)}.`, {line: line(), more: result.warnings, reverse: () => undoDialog(folder, result.started_at)});
   };
   openDialog(title, {body, line, run, submit: folder.may_write && "Restore folder", isDestructive: true});
 }

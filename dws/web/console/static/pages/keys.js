@@ -5,7 +5,7 @@ import {dws, periodArgument} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, emptyState, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, copyable, declared, el, field, input, message, note, notify, pill, select, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, copyable, declared, el, field, input, message, note, pill, reportChange, select, sub, text} from "../ui.js";
 import {DAY_S, date, period} from "../wording.js";
 import {changesView, hasChanges} from "./key_changes.js";
 import {keyRequestsButton} from "./requests.js";
@@ -103,8 +103,7 @@ function revokeDialog(key, session) {
     run: async () => {
       const result = await remove("keys", descendants.checked ? {...query(), descendants: true} : {name: key.name, seen: key.seen});
       const names = [key.name, ...result.descendants ?? []], left = result.changes ?? shown;
-      refresh();
-      notify(`Revoked the ${names.length > 1 ? "keys" : "key"} ${names.join(", ")}.`, {
+      reportChange(`Revoked the ${names.length > 1 ? "keys" : "key"} ${names.join(", ")}.`, {
         line: line(), offer: left && hasChanges(left) && button("Show what is left", () => revokeDialog({...key, ...result}, session)),
       });
     },

@@ -4,8 +4,8 @@ import {post} from "../api.js";
 import {dws} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {loader, pagedTable} from "../lists.js";
-import {baseName, currentRoute, hrefOf, isFolder, isValidPath, parentOf, refresh, visible} from "../routing.js";
-import {button, checkbox, el, field, fill, input, note, notify} from "../ui.js";
+import {baseName, currentRoute, hrefOf, isFolder, isValidPath, parentOf, visible} from "../routing.js";
+import {button, checkbox, el, field, fill, input, note, reportChange} from "../ui.js";
 import {files} from "../wording.js";
 import {sizesOf, subjectOf, workThrough} from "./file_actions.js";
 import {moveInSite} from "./site_files.js";
@@ -94,8 +94,7 @@ async function openMoveDialog(verb, items, source, box, body, targetOf) {
       }
       // A file's own page follows the file.
       if (currentRoute().parameters.name === names[0]) history.replaceState(null, "", hrefOf("files", {name: target}));
-      refresh();
-      notify(`${verb}d ${subjectOf(names)} to ${names.length > 1 ? parentOf(target) : target}.${warning}`, {line: line && line()});
+      reportChange(`${verb}d ${subjectOf(names)} to ${names.length > 1 ? parentOf(target) : target}.${warning}`, {line: line && line()});
     },
   });
 }

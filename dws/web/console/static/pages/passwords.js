@@ -5,8 +5,7 @@ import {dws} from "../commands.js";
 import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, loader, table} from "../lists.js";
-import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, declared, el, field, fill, input, message, note, notify, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, declared, el, field, fill, input, message, note, reportChange, sub, text} from "../ui.js";
 import {date, hasVisitors} from "../wording.js";
 
 const COLUMNS = ["Protects", "User", ["Set", DATE], BUTTONS];
@@ -46,8 +45,7 @@ function setDialog(path, passwords, {seen, isSite, isProxy, isPrivate}) {
     line, submit: "Set password",
     run: async () => {
       const added = await asking.run(answer => post("passwords", {...wanted(), password: password.value, seen, ...answer}));
-      refresh();
-      notify(`Set the password of ${added.user} for ${scopeOf(added)}.`, {line: line()});
+      reportChange(`Set the password of ${added.user} for ${scopeOf(added)}.`, {line: line()});
     },
   });
 }
@@ -65,8 +63,7 @@ function removeDialog(removed, passwords) {
     line, submit: "Remove", isDestructive: true,
     run: async () => {
       await asking.run(answer => remove("passwords", {path, user, previews, allow_public: isLast, seen, ...answer}));
-      refresh();
-      notify(`Removed the password of ${user} for ${scopeOf(removed)}.`, {line: line()});
+      reportChange(`Removed the password of ${user} for ${scopeOf(removed)}.`, {line: line()});
     },
   });
 }

@@ -6,8 +6,8 @@ import {consent, needsConsent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, NUMBER, changeList, loader, table} from "../lists.js";
-import {hrefOf, refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, el, input, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
+import {hrefOf} from "../routing.js";
+import {actions, button, card, checkbox, command, el, input, message, note, notify, pill, reportChange, siteLink, sub, text} from "../ui.js";
 import {date, files} from "../wording.js";
 
 const COLUMNS = ["Release", "State", "Author", ["Deployed", DATE], ["Size", NUMBER], BUTTONS];
@@ -50,11 +50,10 @@ const activateCommand = (site, release, options = {}) =>
 
 async function activate(site, release, options) {
   const {release: live, previous, warnings, seen} = await patch("site", {site, release: release.release, seen: release.seen, ...options});
-  refresh();
   // A rollback keeps the live passwords by making a copy of the earlier release.
   const isCopy = live !== release.release, copied = isCopy ? `, with the files of release ${release.release} and the current passwords` : "";
   const reverse = previous && previous !== live ? ` To undo this, roll back to release ${previous}.` : "";
-  notify(`Release ${live} is live${copied}.${reverse}`, {
+  reportChange(`Release ${live} is live${copied}.${reverse}`, {
     // The button takes the place of the notice that names the command.
     line: activateCommand(site, release, options), more: warnings.filter(each => !each.includes(OLD_PASSWORDS)),
     offer: isCopy && button("Use the old passwords", () => oldPasswordsDialog(site, {...release, seen})),
@@ -64,7 +63,7 @@ async function activate(site, release, options) {
 const publish = (site, release, options = {}) => activate(site, release, options).catch(error => {
   if (!needsConsent(error)) throw error;
   const asking = consent();
-  asking.ask(error.message, error.hazards);
+  asking.ask(error.hazards);
   openDialog(`Publish release ${release.release}?`, {
     body: asking.box, line: () => activateCommand(site, release, options), submit: "Publish", isDestructive: true,
     run: () => asking.run(answer => activate(site, release, {...options, ...answer})),
@@ -107,8 +106,7 @@ function removeDialog(site, {release, seen, files: count}) {
     line, submit: "Remove", isDestructive: true,
     run: async () => {
       const {warnings} = await remove("previews", {site, release, seen});
-      refresh();
-      notify(`Removed preview ${release}.`, {line: line(), more: warnings});
+      reportChange(`Removed preview ${release}.`, {line: line(), more: warnings});
     },
   });
 }

@@ -7,9 +7,9 @@ import {consent} from "../consent.js";
 import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
-import {currentRoute, hrefOf, isFolder, parentOf, refresh} from "../routing.js";
+import {currentRoute, hrefOf, isFolder, parentOf} from "../routing.js";
 import {filesBody, progressBar, sendFiles} from "../site_upload.js";
-import {el, message, note, notify, warnings} from "../ui.js";
+import {el, message, note, reportChange, warnings} from "../ui.js";
 import {hiddenFilesChoice} from "../upload_panel.js";
 import {files} from "../wording.js";
 import {LISTED_NAMES, subjectOf} from "./file_actions.js";
@@ -24,8 +24,7 @@ const editUrl = ({site, release}, query) => urlOf("site-edits", {site, based_on:
 export function showEdit(made, {site, release}, changed = {}) {
   const {page, parameters} = currentRoute();
   history.replaceState(history.state, "", hrefOf(page, {...parameters, ...parameters.release && {release: made.release}, ...changed}));
-  refresh();
-  notify(made.is_new ? `Release ${made.release} of ${site} is live. To undo this, roll back to release ${release}.`
+  reportChange(made.is_new ? `Release ${made.release} of ${site} is live. To undo this, roll back to release ${release}.`
     : "Nothing has changed, so no release was made.", {more: made.warnings});
 }
 
