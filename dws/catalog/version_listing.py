@@ -12,7 +12,7 @@ from dws.catalog.entries import Entry
 from dws.catalog.layout import HISTORY, LISTED
 from dws.catalog.version_ids import find_by_id, find_by_number, is_named, shown_former_id
 from dws.protocol.messages import PageVersion, Revision, VersionList, Versions, View
-from dws.protocol.names import RESERVED_PREFIX
+from dws.protocol.names import RESERVED_PREFIX, format_version
 from dws.tenancy.config import top_folder
 
 #: The most names that one request examines, and the most versions per step. Lookups wait for that long.
@@ -171,7 +171,7 @@ class _Lister:
     ) -> Generator[None, None, tuple[list[Entry], bool]]:
         """Return a page's entries that the request asks for, newest first, and whether it is forgotten."""
         request, is_forgotten = self._request, False
-        wanted = request.version if request.exact else 0
+        wanted, named = request.version if request.exact else 0, None
         if request.exact and request.version_id:
             if (named := find_by_id(self._catalog, page.name, page.current, request.version_id)) is None:
                 return [], False
@@ -179,7 +179,9 @@ class _Lister:
         if request.view in (View.AT, View.CHANGED):
             only, is_forgotten = yield from self._at_time(page)
         elif wanted:
-            only = self._find(page, wanted)
+            # A version that answers to its own id has just been read by its number.
+            known = named if named and request.version_id == format_version(wanted) else None
+            only = self._find(page, wanted, known)
         else:
             # If that version is gone, the page starts again: a client that deletes what it lists misses none.
             after = self._find(page, after_version) if after_version else None
@@ -220,9 +222,9 @@ class _Lister:
                 self._has_paused = True
                 yield None
 
-    def _find(self, page: _Page, version: int) -> Entry | None:
+    def _find(self, page: _Page, version: int, known: Entry | None = None) -> Entry | None:
         """Return one version of a page, if the requested view has it."""
-        entry = find_by_number(self._catalog, page.name, page.current, version)
+        entry = known or find_by_number(self._catalog, page.name, page.current, version)
         return entry if entry is not None and self._is_in_view(page.name, entry) else None
 
     def _is_in_view(self, name: str, entry: Entry) -> bool:

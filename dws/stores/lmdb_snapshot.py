@@ -41,7 +41,7 @@ _NO_ROOT: Final = (1 << 64) - 1
 _FILE_MAX_BYTES: Final = 1 << 62
 _READ_MAX_BYTES: Final = 16 * MIB
 _DEPTH_MAX: Final = 32
-_CACHE_BYTES: Final = 256 * KIB
+_CACHE_BYTES: Final = MIB
 _WATCH_EVERY_S: Final = 0.5
 #: A file is closed after this long without a read.
 _IDLE_S: Final = 10.0
@@ -76,6 +76,15 @@ class _Block(dict[int, bytes]):
         key = self[node] = self.key_at(node)
         return key
 
+    def node_of(self, key: bytes) -> int | None:
+        """Return the offset of the node that has a key. Searching the bytes beats decoding keys in Python."""
+        wanted, at = len(key).to_bytes(2, sys.byteorder) + key, 0
+        while (at := self.data.find(wanted, at + 1)) > 0:
+            # A value, or the remains of a deleted node, can have the same bytes.
+            if (node := at + 2 - _NODE.size) in self.nodes:
+                return node
+        return None
+
 
 class Snapshot:
     """The latest commit of a named database, like a read transaction of py-lmdb. All reads raise Unreadable.
@@ -104,8 +113,9 @@ class Snapshot:
         return self._is_unchanged(*self._older)
 
     def get(self, key: bytes) -> bytes | None:
-        cursor = Cursor(self)
-        return cursor.item()[1] if cursor.set_key(key) else None
+        if (leaf := self.leaf_for(key, [])) is None or (node := leaf.node_of(key)) is None:
+            return None
+        return self.item_at(leaf, node)[1]
 
     def cursor(self) -> "Cursor":
         return Cursor(self)
@@ -113,6 +123,30 @@ class Snapshot:
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
         (cursor := Cursor(self)).first()
         return iter(cursor)
+
+    def leaf_for(self, key: bytes, path: list[tuple[_Block, int]]) -> _Block | None:
+        """Return the leaf in which a key belongs, if there are any rows. Add the branches above to `path`."""
+        if self.root == _NO_ROOT:
+            return None
+        block = self.block(self.root)
+        while not block.is_leaf:
+            block = self.enter(block, bisect_right(block.nodes, key, 1, key=block.__getitem__) - 1, path)
+        return block
+
+    def enter(self, branch: _Block, index: int, path: list[tuple[_Block, int]]) -> _Block:
+        path.append((branch, index))
+        if len(path) > _DEPTH_MAX:
+            raise Unreadable(_MALFORMED)
+        low, high, _ = _NODE.unpack_from(branch.data, branch.nodes[index])
+        return self.block(high << 32 | low)
+
+    def item_at(self, leaf: _Block, node: int) -> tuple[bytes, bytes]:
+        size, flags, key_size = _NODE.unpack_from(data := leaf.data, node)
+        key = data[node + 8 : (start := node + 8 + key_size)]
+        if flags & _HAS_OWN_BLOCKS:
+            number = int.from_bytes(data[start : start + 8], sys.byteorder)
+            return key, self.read_block(number, _BLOCK.size, size)
+        return key, data[start : start + size]
 
     def block(self, number: int) -> _Block:
         if (block := self._blocks.get(number)) is None:
@@ -186,12 +220,7 @@ class Cursor:
 
     def item(self) -> tuple[bytes, bytes]:
         leaf, index = self._path[-1]
-        size, flags, key_size = _NODE.unpack_from(data := leaf.data, node := leaf.nodes[index])
-        key = data[node + 8 : (start := node + 8 + key_size)]
-        if flags & _HAS_OWN_BLOCKS:
-            number = int.from_bytes(data[start : start + 8], sys.byteorder)
-            return key, self._snapshot.read_block(number, _BLOCK.size, size)
-        return key, data[start : start + size]
+        return self._snapshot.item_at(leaf, leaf.nodes[index])
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
         while self._path:
@@ -206,27 +235,17 @@ class Cursor:
     def _search(self, key: bytes) -> bool:
         """Move to the place of a key in its leaf. Return False if that is after the leaf's last row."""
         self._path = path = []
-        if self._snapshot.root == _NO_ROOT:
+        if (block := self._snapshot.leaf_for(key, path)) is None:
             return False
-        block = self._snapshot.block(self._snapshot.root)
-        while not block.is_leaf:
-            block = self._enter(block, bisect_right(block.nodes, key, 1, key=block.__getitem__) - 1)
         path.append((block, index := bisect_left(block.nodes, key, key=block.key_at)))
         return index < len(block.nodes)
-
-    def _enter(self, branch: _Block, index: int) -> _Block:
-        self._path.append((branch, index))
-        if len(self._path) > _DEPTH_MAX:
-            raise Unreadable(_MALFORMED)
-        low, high, _ = _NODE.unpack_from(branch.data, branch.nodes[index])
-        return self._snapshot.block(high << 32 | low)
 
     def _step(self, step: int) -> bool:
         while self._path:
             block, index = self._path.pop()
             if 0 <= (index := index + step) < len(block.nodes):
                 while not block.is_leaf:
-                    block = self._enter(block, index)
+                    block = self._snapshot.enter(block, index, self._path)
                     index = 0 if step > 0 else len(block.nodes) - 1
                 self._path.append((block, index))
                 return True
