@@ -1,7 +1,10 @@
 """The HTTP process of a web server: it serves the pages on that server's disk and reports request counts."""
 
+import asyncio
 import logging
+import random
 import time
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Final
@@ -10,7 +13,7 @@ from msgspec.structs import asdict
 
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.protocol.addresses import PORT_MAX
-from dws.protocol.limits import DELAY_MAX_S
+from dws.protocol.limits import DELAY_MAX_S, DELAY_NOISE_S
 from dws.protocol.urls import DOCTOR, READY
 from dws.runtime.files.atomic_files import write_atomic
 from dws.stores.pages.page_reader import SharedPageReader
@@ -20,7 +23,6 @@ from dws.web.base.health import send_health
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import Process
 from dws.web.base.settings import ProcessSettings
-from dws.web.monitoring.loop_lag import LoopLag
 from dws.web.monitoring.usage_reports import VisitReporter
 from dws.web.server.exchange import Exchange
 from dws.web.sites.application import Application
@@ -33,6 +35,37 @@ _log = logging.getLogger("dws.http.endpoint")
 _PORT_FILE: Final = "port"
 #: The readiness probe fails if the web server has not replied for this long.
 _READY_S: Final = 5.0
+#: The range of the time between samples of the loop's lag. CPU quotas pause a process at a fixed rate.
+_INTERVAL_S: Final = (0.05, 0.15)
+#: The weight of a new sample in the moving average.
+_SAMPLE_WEIGHT: Final = 0.3
+
+
+class _LoopLag:
+    """A moving average of how late the loop runs a timer. Response times do not show this wait.
+
+    `on_lag` is called after each sample while the lag is more than noise, and once more when it has ended.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_lag: Callable[[], None]) -> None:
+        self.lag_s = 0.0
+        self._loop = loop
+        self._on_lag = on_lag
+        self._schedule()
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _schedule(self) -> None:
+        wait_s = random.uniform(*_INTERVAL_S)
+        self._timer = self._loop.call_later(wait_s, self._sample, time.monotonic() + wait_s)
+
+    def _sample(self, due: float) -> None:
+        before_s = self.lag_s
+        self.lag_s += _SAMPLE_WEIGHT * (max(0.0, time.monotonic() - due) - before_s)
+        self._schedule()
+        if max(before_s, self.lag_s) > DELAY_NOISE_S:
+            self._on_lag()
 
 
 class EndpointSettings(ProcessSettings, frozen=True, kw_only=True):
@@ -59,7 +92,7 @@ class Endpoint(Application):
         self._expiry_file = settings.data / CERTIFICATE_END_FILE if is_first else None
         self._reporter = VisitReporter(link.calls, settings.server)
         self.observe = self._reporter.tally.took
-        self._lag = LoopLag(link.loop, self._report)
+        self._lag = _LoopLag(link.loop, self._report)
         self._local = link.bodies.local = LocalStore(self._reader, self._reporter.tally.damage)
         self.pipeline = Pipeline(
             link, self.apps, self.permission, self.proxies, self, listings=settings.listings,
