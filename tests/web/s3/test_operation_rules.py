@@ -17,12 +17,11 @@ from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import Unreachable
 from dws.primitives.cache import Cache
 from dws.protocol.limits import MIB
-from dws.protocol.messages import Record
 from dws.tenancy.records import Bucket
-from dws.web.s3.context import object_cache
 from dws.web.s3.context.responses import Result, respond_when_done
 from dws.web.s3.hosts import suspected_buckets
 from dws.web.s3.operations.multipart import named_parts
+from dws.web.s3.operations.reading import ObjectReader
 from dws.web.s3.wire.arguments import next_marker
 from dws.web.s3.wire.checksums import digest_of
 from dws.web.s3.wire.errors import S3Error
@@ -106,18 +105,15 @@ def test_the_metadata_cache_is_bounded_in_bytes() -> None:
     extra = msgpack.encode({f"x-amz-meta-{number}": "ab" for number in range(150)})
 
     async def locate(name: str, needs_live_copy: bool) -> Lookup:
-        record = Record(name, 1, bytes(16), 1, bytes(32), b"", "", 0.0, 1)
-        return Lookup((name,), {name: LocatedPage(name, 1, 1, bytes(32), b"", [1], record)}, None)
-
-    async def record_of(page: LocatedPage) -> Record:
-        return replace(record(page.name, 1), packed_extra=extra)
+        stored = replace(record(name, 1), packed_extra=extra)
+        return Lookup((name,), {name: LocatedPage(name, 1, 1, bytes(32), b"", [1], stored)}, None)
 
     async def cached_bytes() -> int:
-        lookups: Any = SimpleNamespace(locate=locate, record=record_of)
-        cache = object_cache.ObjectCache(Mock(cache=Cache(MIB // 4), lookups=lookups))
+        lookups: Any = SimpleNamespace(locate=locate)
+        reader = ObjectReader(Mock(link=Mock(cache=Cache(MIB // 4), lookups=lookups)))
         before = tracemalloc.get_traced_memory()[0]
         for number in range(50):
-            await cache.find(f"/bucket/{number}", Bucket("bucket"))
+            await reader._find(f"/bucket/{number}", Bucket("bucket"))
         return tracemalloc.get_traced_memory()[0] - before
 
     tracemalloc.start()

@@ -1,40 +1,47 @@
 """S3 GetObject, HeadObject and GetObjectAttributes. Headers and body always come from one version.
 
 Bytes are sent as stored, never compressed, in constant memory. They come through the same batched lookups,
-batched fetches and cache as the pages of a web site.
+batched fetches and cache as the pages of a web site. The headers of a current version are cached while the
+lease covers its lookup. A change of the version's lock or tags ends that like any other write.
 """
 
 import asyncio
 import time
 from collections.abc import Mapping
+from sys import getsizeof
 from typing import Final
+
+from msgspec import Struct
 
 from dws.client.download import Replaced, replaced
 from dws.client.local_reads import unlocated
-from dws.client.lookup import LocatedPage, NotInSync
+from dws.client.lookup import LocatedPage, Lookup, NotInSync
 from dws.errors import TryAgain, Unreachable
-from dws.protocol.messages import NULL_VERSION, Record, Span
+from dws.primitives.cache import Section
+from dws.protocol.limits import KIB
+from dws.protocol.messages import NULL_VERSION, Record, Revision, Span
 from dws.protocol.s3.part_layout import PartLayout
-from dws.sdk.inputs.guessed_types import is_scriptable_guess
+from dws.sdk.inputs.guessed_types import is_scriptable_guess, page_type
+from dws.tenancy.lifecycle import Candidate, age_start, expiry_of
+from dws.tenancy.records import Bucket, LifecycleRule
 from dws.web.base.content.bodies import PAGE_MAX
 from dws.web.base.content.conditional import SANDBOX, ConditionResult, content_range, http_date
 from dws.web.monitoring.usage_reports import VisitReporters
 from dws.web.s3.auth.anonymous import AnonymousReads
-from dws.web.s3.context.locks import withheld_lock_headers
-from dws.web.s3.context.object_cache import ObjectCache, fields_of
+from dws.web.s3.context.locks import lock_headers, withheld_lock_headers
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import respond_xml
-from dws.web.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage, open_span
+from dws.web.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage, listed_version, open_span
 from dws.web.s3.wire.arguments import limit_of, parse_part_number, parse_uint
 from dws.web.s3.wire.checksums import CHECKSUM_TYPE, checksum_xml
 from dws.web.s3.wire.conditions import evaluate_read
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.expiration import EXPIRATION
-from dws.web.s3.wire.metadata import OVERRIDES, checksums_of, etag_of, overrides_of
+from dws.web.s3.wire.expiration import EXPIRATION, expiration_header
+from dws.web.s3.wire.metadata import OVERRIDES, checksums_of, etag_of, overrides_of, stored_metadata
 from dws.web.s3.wire.names import name_of
-from dws.web.s3.wire.storage_classes import class_of
-from dws.web.s3.wire.tags import TAG_COUNT
-from dws.web.s3.wire.version_ids import LATEST, VERSION_ID
+from dws.web.s3.wire.storage_classes import class_of, restore_headers
+from dws.web.s3.wire.tags import TAG_COUNT, stored_tags
+from dws.web.s3.wire.version_ids import LATEST, VERSION_ID, id_of
 from dws.web.s3.wire.xml import element, fields
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers
@@ -48,12 +55,25 @@ _NOT_FOR_ANONYMOUS: Final = (TAG_COUNT, EXPIRATION, "x-amz-object-lock-")
 _ASKED: Final = "x-amz-object-attributes"
 _MARKER: Final = "x-amz-part-number-marker"
 _ATTRIBUTES: Final = ("ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize")
+#: Estimated memory of the Python objects of one cached object, and of one header field, without their text.
+_ENTRY_BYTES: Final = KIB
+_FIELD_BYTES: Final = 200
+
+
+class _Current(Struct, frozen=True, gc=False):
+    """The current version of an object, and the headers that it has under these settings of its bucket."""
+
+    page: LocatedPage
+    fields: dict[str, str]
+    lookup: Lookup
+    settings: tuple[bool, tuple[LifecycleRule, ...]]
 
 
 class ObjectReader:
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
-        self._objects = ObjectCache(storage.link)
+        self._link = storage.link
+        self._objects: Section[str, _Current] = Section(storage.link.cache)
         self._bodies = storage.link.bodies
         self._reporters = VisitReporters(storage.link.calls)
         self._anonymous = AnonymousReads(storage.link)
@@ -64,7 +84,7 @@ class ObjectReader:
             try:
                 return await self._read(request, name)
             except (Replaced, NotInSync, Unreachable, TryAgain) as error:
-                self._objects.forget(name)
+                self._objects.drop(name)
                 if request.exchange.is_answered or time.monotonic() >= deadline:
                     raise
                 if isinstance(error, Replaced):
@@ -79,12 +99,33 @@ class ObjectReader:
             return await self._read_anonymously(request, name)
         if version != LATEST and (settings.versioning or version != NULL_VERSION):
             return await self._read_version(request, version)
-        if (found := await self._objects.find(name, settings)) is None:
+        if (found := await self._find(name, settings)) is None:
             if not settings.versioning:
                 raise await self._storage.not_found(request.bucket, request.key)
             # This reports a delete marker, or else reads a version that was stored in the meantime.
             return await self._read_version(request, LATEST)
-        await self._respond(request, found.record, found.fields, found.page)
+        await self._respond(request, found.page.record, found.fields, found.page)
+
+    async def _find(self, name: str, bucket: Bucket) -> _Current | None:
+        """Return the current version of an object, or None. Only a second read asks for the lease."""
+        link, cached = self._link, self._objects.get(name)
+        is_versioned, rules = settings = bool(bucket.versioning), bucket.lifecycle
+        if cached is not None and cached.settings == settings and link.lease.covers((cached.lookup,)):
+            return cached
+        lookup = await link.lookups.locate(name, needs_live_copy=False)
+        if (page := lookup.pages.get(name)) is None:
+            return None
+        record, revision, former_id = page.record, None, ""
+        # Expiry counts from the upload time in the revision. The record may have the file's own date.
+        if is_versioned or (rules and expiry_of(rules, Candidate.of(record), time.time())):
+            if (listed := await listed_version(link, link.client, name, page.version)) is None:
+                raise replaced(name)
+            revision, former_id = listed.revision, listed.former_id
+        found = _Current(page, _fields_of(record, revision, bucket, former_id), lookup, settings)
+        if page.holders:
+            size_bytes = 2 * (getsizeof(name) + len(record.packed_extra)) + _FIELD_BYTES * len(found.fields)
+            self._objects.put(name, found, _ENTRY_BYTES + size_bytes)
+        return found
 
     async def _read_anonymously(self, request: S3Request, name: str) -> None:
         if request.version != LATEST:
@@ -94,17 +135,17 @@ class ObjectReader:
             raise S3Error("InvalidRequest", "a request with response-* parameters must be signed")
         if not (version := await self._anonymous.readable_version(request.permissions.config, name)):
             raise await self._storage.not_found(request.bucket, request.key)
-        found = await self._objects.find(name, request.settings)
-        if found is None or found.record.version != version:
+        found = await self._find(name, request.settings)
+        if found is None or found.page.version != version:
             raise replaced(name)
         fields = {it: value for it, value in found.fields.items() if not it.startswith(_NOT_FOR_ANONYMOUS)}
-        await self._respond(request, found.record, fields, found.page)
+        await self._respond(request, found.page.record, fields, found.page)
 
     async def _read_version(self, request: S3Request, version: int | str) -> None:
         """Send a version that may not be current. Each request confirms that S3 still lists it."""
         settings = request.settings
         record, revision, former_id = await self._storage.require_object(settings, request.key, version)
-        await self._respond(request, record, fields_of(record, revision, settings, former_id), None)
+        await self._respond(request, record, _fields_of(record, revision, settings, former_id), None)
 
     async def _respond(
         self, request: S3Request, record: Record, whole: dict[str, str], page: LocatedPage | None
@@ -113,7 +154,7 @@ class ObjectReader:
         result, headers = _select(request, record, whole, page.restored_at if page else 0.0)
         if request.method == "HEAD" or result.start == result.end:
             return request.respond(result.status, headers)
-        link, bodies, exchange = self._storage.link, self._bodies, request.exchange
+        link, bodies, exchange = self._link, self._bodies, request.exchange
         own = page or unlocated(record, [*link.calls.directory.servers])
         is_cheap = bodies.is_cheap(own, "")
         fits = is_cheap or (own.size <= PAGE_MAX and bodies.can_pin(own, ""))
@@ -140,6 +181,26 @@ class ObjectReader:
         if not is_fetched and page.holders and (tally := self._reporters.tally_for(page.holders[0])):
             tally.visit(page.name, 1, result.end - result.start)
         exchange.response_bytes(result.status, headers, memoryview(body)[result.start : result.end])
+
+
+def _fields_of(record: Record, revision: Revision | None, bucket: Bucket, former_id: str) -> dict[str, str]:
+    """Return the headers of a response with a whole object. Versioning and expiry need `revision`."""
+    fields = stored_metadata(record).pairs | {
+        "etag": f'"{etag_of(record)}"',
+        "last-modified": http_date(record.modified // 1),
+        "content-type": page_type(record),
+        "content-length": str(record.size),
+        "accept-ranges": "bytes",
+        "x-content-type-options": "nosniff",
+        **restore_headers(record),
+    }
+    if tags := stored_tags(record):
+        fields[TAG_COUNT] = str(len(tags))
+    if revision and revision.is_current:
+        fields |= expiration_header(bucket.lifecycle, Candidate.of(record), age_start(revision, time.time()))
+    if revision and bucket.versioning:
+        fields |= {VERSION_ID: id_of(revision, former_id)} | lock_headers(revision.lock)
+    return fields
 
 
 def _select(
