@@ -234,10 +234,10 @@ class Cursor:
 
     def _search(self, key: bytes) -> bool:
         """Move to the place of a key in its leaf. Return False if that is after the leaf's last row."""
-        self._path = path = []
-        if (block := self._snapshot.leaf_for(key, path)) is None:
+        self._path = []
+        if (block := self._snapshot.leaf_for(key, self._path)) is None:
             return False
-        path.append((block, index := bisect_left(block.nodes, key, key=block.key_at)))
+        self._path.append((block, index := bisect_left(block.nodes, key, key=block.key_at)))
         return index < len(block.nodes)
 
     def _step(self, step: int) -> bool:

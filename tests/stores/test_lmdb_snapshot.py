@@ -1,6 +1,7 @@
 """The reader of LMDB files that a gateway uses, compared with LMDB itself."""
 
 import os
+import struct
 import threading
 from contextlib import closing, suppress
 from io import FileIO
@@ -42,6 +43,13 @@ def test_snapshot_finds_the_rows_that_lmdb_wrote_and_their_neighbours(tmp_path, 
             assert snapshot.get(key) == (rows[key] if key in keys else None)
             following = next((it for it in keys if it >= key), False)
             assert (cursor.set_range(key) and cursor.key()) == following
+
+
+def test_value_that_looks_like_a_row_is_not_taken_for_one(tmp_path):
+    node = struct.pack("=IHH", 4, 0, 3)
+    write(tmp_path / "file", {b"aaa": b"real", b"bbb": node + b"aaafake" + node + b"cccfake"})
+    with FileIO(tmp_path / "file") as file:
+        assert list(map(Snapshot(file, b"rows").get, [b"aaa", b"ccc"])) == [b"real", None]
 
 
 def test_snapshot_keeps_its_rows_until_lmdb_may_reuse_their_blocks(tmp_path):

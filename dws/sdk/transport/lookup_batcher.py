@@ -58,9 +58,8 @@ class LookupBatcher:
         self._balancer = balancer
         self._batches: deque[_Batch] = deque()
         self._in_flight = 0
-        self._status: ClusterStatus | None = None
-        self._status_at = -_STATUS_AGE_S
-        self._status_request: asyncio.Future[ClusterStatus] | None = None
+        self._status: asyncio.Future[ClusterStatus] | None = None
+        self._status_until = 0.0
 
     def locate(
         self, name: str, beside: tuple[str, ...] = (), *, needs_live_copy: bool = True
@@ -126,18 +125,12 @@ class LookupBatcher:
 
     async def status(self) -> ClusterStatus:
         """Return the cluster status, cached for up to a second. Concurrent callers share one request."""
-        if self._status is not None and self._loop.time() - self._status_at < _STATUS_AGE_S:
-            return self._status
-        if self._status_request is None:
-            self._status_request = self._calls.ask(self._balancer, Status(), self._calls.patience_s)
-            self._status_request.add_done_callback(self._keep_status)
+        asked, now = self._status, self._loop.time()
+        if asked is None or (asked.done() and (now >= self._status_until or asked.exception())):
+            asked = self._status = self._calls.ask(self._balancer, Status(), self._calls.patience_s)
+            self._status_until = now + _STATUS_AGE_S
         # Shielded, so that cancelling one caller does not cancel the request for the others.
-        return await asyncio.shield(self._status_request)
-
-    def _keep_status(self, asked: "asyncio.Future[ClusterStatus]") -> None:
-        self._status_request = None
-        if not asked.cancelled() and asked.exception() is None and isinstance(asked.result(), ClusterStatus):
-            self._status, self._status_at = asked.result(), self._loop.time()
+        return await asyncio.shield(asked)
 
     def _request(self, names: list[str]) -> Locate:
         directory = self.directory

@@ -9,6 +9,7 @@ proxy: The gateway serves all pages itself, so browsers do not need to reach the
 """
 
 import logging
+from collections import deque
 from collections.abc import Sequence
 from contextlib import ExitStack
 from datetime import datetime
@@ -17,13 +18,15 @@ from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 from urllib.parse import SplitResult, parse_qs, urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
+from dws.client.operation import Directory
 from dws.client.tunnel import PATH as TUNNEL
 from dws.errors import DwsError
 from dws.protocol.addresses import host_name
 from dws.protocol.config import REDIRECT
-from dws.protocol.limits import NAME_MAX_BYTES
-from dws.protocol.messages import Because, FrontEndBeat, Ping, Why, to_plain
+from dws.protocol.limits import CHOICES_MAX, NAME_MAX_BYTES
+from dws.protocol.messages import Because, ClusterStatus, FrontEndBeat, Ping, RecentChoice, Why, to_plain
 from dws.protocol.names import format_version
 from dws.protocol.public_names import is_local_name, public_names
 from dws.protocol.urls import (
@@ -50,7 +53,6 @@ from dws.web.base.process import Process
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.previews import PreviewCertificates
 from dws.web.certificates.settings import HTTPS_PORT
-from dws.web.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
 from dws.web.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.web.monitoring.routes import PATHS as MONITORING_PATHS
 from dws.web.monitoring.routes import MonitoringRoutes
@@ -73,6 +75,11 @@ if TYPE_CHECKING:
 _log = logging.getLogger("dws.http.gateway")
 
 _DASHBOARD_PORT: Final = "dashboard"
+_FROM_CACHE: Final = "served from this gateway's cache"
+_BY_LOAD: Final = "redirected by the balancer's load estimates"
+_ROTATED: Final = "redirected: this gateway rotates among the nearest copies"
+_BY_BALANCER: Final = "redirected to the balancer's choice"
+_SAMPLE_S: Final = 0.25
 
 _json = msgspec.json.Encoder()
 
@@ -125,6 +132,31 @@ class Reports(Protocol):
     def stop(self) -> None: ...
 
 
+class _ChoiceSampler:
+    """A sample of the gateway's own routing decisions, for the dashboard. The balancer sees few of them."""
+
+    def __init__(self, directory: Directory) -> None:
+        self.due = 0.0
+        """The earliest time at which another decision is sampled."""
+        self._directory = directory
+        self._samples: deque[tuple[float, RecentChoice]] = deque(maxlen=CHOICES_MAX)
+
+    def note(self, name: str, version: int, holders: list[int], reason: str, now: float) -> None:
+        """Record that a request for a page counted for the first of these web servers."""
+        self.due = now + _SAMPLE_S
+        candidates = [(self._directory.name(holder), 0.0) for holder in holders]
+        self._samples.append((now, RecentChoice(0.0, name, version, candidates[0][0], candidates, reason)))
+
+    def recent(self, status: ClusterStatus, now: float) -> list[RecentChoice]:
+        """Return the sampled decisions, with the servers' current loads from `status`."""
+        live = [server for server in status.servers if server.download_load_s >= 0]
+        loads = {server.name: server.download_load_s + server.http_lag_s for server in live}
+        return [
+            replace(it, age_s=now - at, candidates=[(web, loads.get(web, -1.0)) for web, _ in it.candidates])
+            for at, it in self._samples
+        ]
+
+
 class Gateway(Application):
     """The front end of an HTTP gateway.
 
@@ -164,7 +196,7 @@ class Gateway(Application):
             link.lookups.local = HostCatalog(host, link)
             self.fallback = LastKnownFallback(host, link, self.apps, make_pipeline, self.relays.configure)
             self.pipeline.fallback = self.fallback.serve
-        self._choices = ChoiceSampler(self._directory)
+        self._choices = _ChoiceSampler(self._directory)
         self._monitoring = MonitoringRoutes(
             link.calls, link.balancer, self.name, self.pipeline.resolver.is_private, stats,
             self._choices.recent, self._known_config, self._certificates,
@@ -347,7 +379,7 @@ class Gateway(Application):
         """Count visits to a page in the gateway's cache as requests to the web server that stores it."""
         holders = target.page.holders
         if (now := monotonic()) >= self._choices.due and not target.is_private:
-            self._choices.note(target.name, target.page.version, holders, FROM_CACHE, now)
+            self._choices.note(target.name, target.page.version, holders, _FROM_CACHE, now)
         if tally := self._reporters.tally_for(holders[0]):
             # It does not count for hot-page detection, because extra replicas would not reduce server load.
             tally.visit(target.counted_name, target.visits, target.sent_bytes)
@@ -364,8 +396,8 @@ class Gateway(Application):
     def redirected(self, target: PageTarget, holders: list[int], began: float) -> None:
         self.observe((now := monotonic()) - began)
         if now >= self._choices.due:
-            without_loads = ROTATED if target.page.reads > 1 else BY_BALANCER
-            reason = BY_LOAD if self._directory.weights.has_estimates(now) else without_loads
+            without_loads = _ROTATED if target.page.reads > 1 else _BY_BALANCER
+            reason = _BY_LOAD if self._directory.weights.has_estimates(now) else without_loads
             self._choices.note(target.name, target.page.version, holders, reason, now)
 
     def failed(self) -> None:
