@@ -118,8 +118,8 @@ class RecoveryKey:
             mac = hmac.digest(_derive(file_key, b"", b"header"), start["header"], "sha256")
             if not hmac.compare_digest(b64encode(mac), start["mac"] + b"="):
                 raise IntegrityError(_ALTERED)
-            cipher, chunks = ChaCha20Poly1305(_derive(file_key, start["nonce"], b"payload")), []
-            rest = memoryview(encrypted)[start.end() :]
+            cipher = ChaCha20Poly1305(_derive(file_key, start["nonce"], b"payload"))
+            rest, chunks = memoryview(encrypted)[start.end() :], list[bytes]()
             while rest:
                 chunk, rest = rest[:_AGE_CHUNK_BYTES], rest[_AGE_CHUNK_BYTES:]
                 # The nonce numbers the chunks and marks the last one, which reveals a truncation.

@@ -19,7 +19,7 @@ from dws.auth.keyring import Keyring, keyring_of
 from dws.auth.keys import ClusterKeys
 from dws.client.operation import Operation, Send
 from dws.protocol.limits import CHUNK_BYTES
-from dws.protocol.messages import NOT_HELD, Fetch, Fetched, Ping, Pong, Read, Unstage
+from dws.protocol.messages import NOT_HELD, Digests, Fetch, Fetched, Ping, Pong, Read, Unstage
 from dws.runtime.endpoints import announced_endpoint, bind_in_a_row
 from dws.runtime.local_socket import PrivateDirectory
 from dws.sdk.transport.asyncio_rpc import LoopCalls
@@ -148,11 +148,11 @@ def test_client_uses_the_unix_socket_for_bulk_data_and_follows_a_restarted_serve
 
     key, port = KEYS.client("admin", NOW), 0
     with closing(Runner("tcp://127.0.0.1:1", None, random.Random(1), key=lambda: key)) as runner:
-        for _ in range(2):
+        for bulk in (Read("/missing", 1, 0, CHUNK_BYTES), Digests("/missing", 1)):
             with web_server(tmp_path, keys, "--port", str(port)) as (process, endpoint):
                 port, runner.directory.servers[1] = Address.parse(endpoint).port, Mock(endpoint=endpoint)
                 assert not any(is_local_after(FETCH) for _ in range(3))
-                until(lambda: is_local_after(Read("/missing", 1, 0, CHUNK_BYTES)), "the Unix socket")
+                until(lambda bulk=bulk: is_local_after(bulk), "the Unix socket")
                 with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
                     if not (child := os.fork()):
                         try:
