@@ -164,7 +164,8 @@ class Application(FrontEndApp):
         if (fallback := self.fallback) is not None and fallback.is_outage:
             run_eagerly(fallback.serve_or(self.pipeline, request, path))
         elif (waiting := run_eagerly(self.pipeline.serve(request, path))) and fallback is not None:
-            fallback.watch(request, path, waiting)
+            if not request.is_forwarded:
+                fallback.watch(request, path, waiting)
         return True
 
     #: `begin` accepts methods other than GET and HEAD only for backends, so it suits unknown methods too.
