@@ -9,15 +9,15 @@ from contextlib import contextmanager
 from email.utils import formatdate
 from functools import lru_cache
 from time import time
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
 from dws.logs.redaction import entry_text, request_entry, without_credentials
 from dws.protocol.addresses import host_name, url_path
 from dws.runtime.processes import JSON_FORMAT, AccessLogSettings
+from dws.web.server.exchange import Exchange
 from dws.web.server.log_file import LogFile
-from dws.web.server.request_fields import HeaderFields
 from dws.web.server.trusted_proxies import TrustedProxies
 
 #: Three fields of this size keep a line below 4 KiB, the limit of goaccess and of an atomic pipe write.
@@ -37,25 +37,6 @@ _UNSAFE_IN_HOST: Final = re.compile(r"[^a-z0-9._-]")
 _PORT: Final = re.compile(r":([0-9]{1,5})$")
 
 
-class LoggedRequest(Protocol):
-    method: str
-    raw_path: str
-    path: str
-    query_string: str
-    http_version: str
-    site: str
-    bucket: str
-    key: str
-    reason: str
-    is_forwarded: bool
-    is_for_app: bool
-
-    @property
-    def scheme(self) -> str: ...
-    @property
-    def headers(self) -> HeaderFields: ...
-
-
 class AccessLog:
     """A formatter of access log entries. It trusts X-Forwarded-For only from the `proxies` networks.
 
@@ -73,7 +54,7 @@ class AccessLog:
         self._second = 0.0
         self._time = ""
 
-    def record(self, request: LoggedRequest, peer: str, status: int, size_bytes: int | None) -> None:
+    def record(self, request: Exchange, peer: str, status: int, size_bytes: int | None) -> None:
         """Log a response to the TCP peer `peer`. `size_bytes` is the body size, or None if unknown."""
         if not 0.0 <= (now := time()) - self._second < 1.0:
             self._second, self._time = now // 1, f" - - [{time_field(now)}] "
@@ -100,7 +81,7 @@ class JsonAccessLog(AccessLog):
         super().__init__(file, proxies)
         self._host = host
 
-    def record(self, request: LoggedRequest, peer: str, status: int, size_bytes: int | None) -> None:
+    def record(self, request: Exchange, peer: str, status: int, size_bytes: int | None) -> None:
         fields = request.headers
         entry = request_entry(
             round(time(), 3), self._host, self._visitor(peer, fields), fields.get("host", ""), request.site,

@@ -15,7 +15,6 @@ from urllib.parse import unquote
 from msgspec import Struct
 
 from dws.protocol.limits import KIB
-from dws.web.server.access_log import AccessLog
 from dws.web.server.headers import (
     TEXT_HEADERS,
     WITHOUT_BODY,
@@ -47,6 +46,10 @@ BODY_READ_BYTES: Final = 256 * KIB
 PassOn = Callable[[bytes], bool]
 
 
+class ResponseLog(Protocol):
+    def record(self, request: "Exchange", peer: str, status: int, size_bytes: int | None) -> None: ...
+
+
 class RequestLog(Protocol):
     """The recent requests that `dws logs` shows."""
 
@@ -56,7 +59,7 @@ class RequestLog(Protocol):
 class ServerContext(Protocol):
     """The per-process state that all HTTP responses use, such as the Date header and the access log."""
 
-    access_log: AccessLog | None
+    access_log: ResponseLog | None
     request_log: RequestLog | None
     label: str
 

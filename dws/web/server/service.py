@@ -20,10 +20,9 @@ from typing import Any, Final
 
 from dws.protocol.limits import MIB
 from dws.runtime.memory_budget import own_budget
-from dws.web.server.access_log import AccessLog
 from dws.web.server.budget import SharedBudget
 from dws.web.server.connection import Connection
-from dws.web.server.exchange import Exchange, RequestLog
+from dws.web.server.exchange import Exchange, RequestLog, ResponseLog
 from dws.web.server.headers import ALLOW, TEXT_HEADERS
 from dws.web.server.parser import OTHER_METHOD
 from dws.web.server.writer import ClientGone
@@ -48,7 +47,7 @@ class HttpService:
         self.connections: set[Connection] = set()
         self.tls: ssl.SSLContext | None = None
         """The TLS context for new connections."""
-        self.access_log: AccessLog | None = getattr(app, "access_log", None)
+        self.access_log: ResponseLog | None = getattr(app, "access_log", None)
         self.request_log: RequestLog | None = getattr(app, "request_log", None)
         self.spare_buffers = SharedBudget(SPARE_BUFFERS, "too many large writes")
         self.upload_windows = SharedBudget(own_budget().buffers_bytes // 2, "too many concurrent uploads")

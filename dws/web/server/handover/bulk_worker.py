@@ -15,12 +15,14 @@ from typing import Final
 
 from dws.runtime.processes import Backoff, ChildProcess, RestartableChild
 from dws.web.server.handover.channel import Channel, Peer
-from dws.web.server.handover.opening import Opening
-from dws.web.server.handover.peek import peek_opening
+from dws.web.server.handover.opening import OPENING_MAX_BYTES, Opening, parse_opening
 
 _log = logging.getLogger("dws.http.workers")
 
 _PEEK_TIMEOUT_S: Final = 5.0
+#: Each look parses from the start, so a client that sends single bytes must not get one look for each.
+_LOOKS_MAX: Final = 32
+_PEEK: Final = socket.MSG_PEEK | socket.MSG_DONTWAIT
 #: A child is killed after this many ticks without a sign of life. A clock would also count the time during
 #: which the whole host was paused.
 SILENT_TICKS_MAX: Final = 60
@@ -122,3 +124,47 @@ class BulkWorker:
             label, channel = self._channels.popitem()
             self._returned += [(label, client, peer) for client, peer in channel.take_back()]
             channel.close()
+
+
+async def peek_opening(client: socket.socket, timeout_s: float) -> Opening | None:
+    """Return what a client asks for, or None if its input ends first. Raises OSError.
+
+    The bytes stay in the kernel. If the client is too slow, the result is an empty Opening. This needs no
+    asyncio task.
+    """
+    data = _peek(client)
+    if data and (opening := parse_opening(data)) is not None:
+        return opening
+    return await asyncio.create_task(_wait_for_opening(client, len(data), timeout_s))
+
+
+async def _wait_for_opening(client: socket.socket, seen_bytes: int, timeout_s: float) -> Opening | None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            for _ in range(_LOOKS_MAX):
+                await _wait_for_input(client, seen_bytes + 1)
+                if len(data := _peek(client)) == seen_bytes:
+                    return None
+                if (opening := parse_opening(data)) is not None:
+                    return opening
+                seen_bytes = len(data)
+    return Opening()
+
+
+def _peek(client: socket.socket) -> bytes:
+    try:
+        return client.recv(OPENING_MAX_BYTES, _PEEK)
+    except BlockingIOError:
+        return b""
+
+
+async def _wait_for_input(client: socket.socket, size_bytes: int) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    # Without the low-water mark, the bytes that were already seen would keep the socket readable.
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
+    loop.add_reader(client.fileno(), readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(client.fileno())
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)

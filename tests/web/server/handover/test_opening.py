@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dws.web.server.handover.bulk_worker import peek_opening
 from dws.web.server.handover.opening import OPENING_MAX_BYTES, Opening, parse_opening
-from dws.web.server.handover.peek import peek_opening
 from dws.web.server.server import run_loop
 from tests.support.waiting import WITHIN_S
 
