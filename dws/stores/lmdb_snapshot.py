@@ -14,7 +14,7 @@ import os
 import sys
 import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from io import FileIO
 from pathlib import Path
 from struct import Struct as Layout
@@ -58,16 +58,16 @@ class Unreadable(Unavailable):
 class _Block(dict[int, bytes]):
     """A block of the B-tree. It maps the offset of a node to its key, which is decoded on first use."""
 
-    __slots__ = ("data", "is_leaf", "nodes")
+    __slots__ = ("data", "is_leaf", "nodes", "number")
 
-    def __init__(self, number: int, data: bytes) -> None:
-        found, kind, end = _BLOCK.unpack_from(data)
-        if found != number or kind not in (_BRANCH, _LEAF) or end % 2 or end <= _BLOCK.size:
+    def __init__(self, data: bytes) -> None:
+        self.number, kind, end = _BLOCK.unpack_from(data)
+        if kind not in (_BRANCH, _LEAF) or end % 2 or end <= _BLOCK.size:
             raise Unreadable(_MALFORMED)
         self.data, self.is_leaf = data, kind == _LEAF
-        self.nodes = memoryview(data)[_BLOCK.size : end].cast("H")
-        if max(self.nodes) > len(data) - _NODE.size:
-            raise Unreadable(_MALFORMED)
+        self.nodes: Sequence[int] = memoryview(data)[_BLOCK.size : end].cast("H")
+        if max(self.nodes) > (last := len(data) - _NODE.size):
+            self.nodes = [min(it, last) for it in self.nodes]  # a damaged offset spoils only its own row
 
     def key_at(self, node: int) -> bytes:
         return self.data[node + 8 : node + 8 + _NODE.unpack_from(self.data, node)[2]]
@@ -154,7 +154,11 @@ class Snapshot:
                 # Most searches need the same few branches, but another leaf.
                 branches = {at: it for at, it in self._blocks.items() if not it.is_leaf}
                 self._blocks = branches if 2 * len(branches) <= len(self._blocks) else {}
-            block = self._blocks[number] = _Block(number, self.read_block(number, 0, self._block_bytes))
+            block = _Block(self.read_block(number, 0, self._block_bytes))
+            # A reader that waits for the disk has no other source, so it relies on its caller's checks.
+            if block.number != number and self._read_range is read_cached:
+                raise Unreadable(_MALFORMED)
+            self._blocks[number] = block
         return block
 
     def read_block(self, number: int, offset: int, size: int) -> bytes:

@@ -4,17 +4,21 @@ import mmap
 import os
 import shutil
 from contextlib import closing
+from io import FileIO
 from random import Random
 
 import pytest
 
+from dws.catalog.disk.catalog_file import ROWS
 from dws.catalog.disk.catalog_reader import CatalogReader
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.lmdb_rows import LmdbRows
+from dws.catalog.layout import PAGES
 from dws.errors import Unavailable
 from dws.runtime.files.checked_files import evict_from_cache
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import CATALOG_NAME
+from dws.stores.lmdb_snapshot import databases_in
 from tests.catalog.disk.decisions import decision, loaded, record
 from tests.catalog.disk.hashed_catalogs import hashed_catalog
 
@@ -73,6 +77,20 @@ def test_truncated_catalog_is_unavailable_and_does_not_crash_the_reader(tmp_path
     os.truncate(tmp_path / CATALOG_NAME, 2 * mmap.PAGESIZE)
     with pytest.raises(Unavailable, match="missing"):
         CatalogReader(tmp_path)
+
+
+@pytest.mark.parametrize("offset", [7, 17], ids=["block number", "place of another row"])
+def test_damage_in_a_block_hides_no_row_that_is_intact(tmp_path, offset):
+    pages = [record(f"/page-{number:03}") for number in range(1000)]
+    with closing(LmdbCatalogStore(tmp_path)) as store:
+        store.commit([decision(1, pages)], store.head.epoch)
+    data = bytearray((file := tmp_path / CATALOG_NAME).read_bytes())
+    with FileIO(file) as opened:
+        leaf = databases_in(opened)[ROWS].leaf_for(PAGES + b"/page-150", [])
+    last = leaf.key_at(leaf.nodes[-1])[1:].decode()
+    data[data.index(leaf.data) + offset] ^= 0x80
+    file.write_bytes(data)
+    assert CatalogReader(tmp_path).records([last]) == [(record(last), 0.0)]
 
 
 def test_reader_starts_again_if_the_writer_overtakes_it(tmp_path, monkeypatch):
