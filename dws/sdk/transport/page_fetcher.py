@@ -61,13 +61,13 @@ class PageFetcher:
         """The latest chunks that `drop_unless_popular` has dropped."""
         self._dropped_max = cache.limit_bytes // CHUNK_BYTES
 
-    def open(self, page: Page, start: int, end: int) -> "RangeReader":
-        """Return a reader for the bytes from `start` to `end` (exclusive) of a page."""
+    def open(self, page: Page, end: int) -> "RangeReader":
+        """Return a reader for a page's chunks, which reads ahead no further than the byte `end`."""
         known = self._known.get(key := (page.name, page.version))
         # Keep the cached digests, but use the replicas of the newest lookup.
         info = _PageInfo(page, known.digests if known is not None else b"")
         self._known.put(key, info, KIB + len(page.name) + _DIGEST_BYTES * page.size // CHUNK_BYTES)
-        return RangeReader(self, page, start, end)
+        return RangeReader(self, page, end)
 
     async def whole(self, page: Page) -> bytes:
         """Return the whole content of a page that is small enough to hold in memory.
@@ -75,10 +75,8 @@ class PageFetcher:
         Pages of up to one chunk share their requests with the other reads of the same event loop iteration.
         """
         if page.size > CHUNK_BYTES:
-            reader, parts = self.open(page, 0, page.size), []
-            while part := await reader.next():
-                parts.append(part)
-            return b"".join(parts)
+            reader, offsets = self.open(page, page.size), range(0, page.size, CHUNK_BYTES)
+            return b"".join([await reader.chunk_at(offset, reads_ahead=True) for offset in offsets])
         try:
             small, _ = await self._runner.run_coalesced(self._runner.coalescer.get_located, page, _TIMEOUT_S)
         except NotFound:
@@ -173,13 +171,12 @@ class PageFetcher:
 
 
 class RangeReader:
-    """Reads a byte range of a page. `next` returns the bytes in order, and b"" at the end."""
+    """Reads the chunks of a page's range that ends at the byte `end`."""
 
-    def __init__(self, fetcher: PageFetcher, page: Page, start: int, end: int) -> None:
+    def __init__(self, fetcher: PageFetcher, page: Page, end: int) -> None:
         self._fetcher = fetcher
         self.page = page
-        self._position = start
-        self._end = end
+        self.end = end
         self._ahead = 1
         self._digests = b""
 
@@ -189,20 +186,10 @@ class RangeReader:
         self._digests = self._digests or self._fetcher.digests(self.page)
         return self._digests
 
-    async def next(self) -> Chunk:
-        position, end = self._position, self._end
-        if position >= end:
-            return b""
-        offset = position - position % CHUNK_BYTES
-        chunk = await self.chunk_at(offset, reads_ahead=True)
-        self._position = min(end, offset + CHUNK_BYTES)
-        return chunk[position - offset : end - offset]
-
     async def chunk_at(self, offset: int, *, reads_ahead: bool) -> Chunk:
-        """Return one whole chunk of the range, without moving the position of `next`."""
         if reads_ahead:
             if not self._fetcher.is_kept(self.page, offset):
                 # The reader has to wait for this chunk, so increase its read-ahead.
                 self._ahead = min(2 * self._ahead, self._fetcher.ahead(self.page))
-            self._fetcher.want(self.page, offset, min(self._end, offset + (1 + self._ahead) * CHUNK_BYTES))
+            self._fetcher.want(self.page, offset, min(self.end, offset + (1 + self._ahead) * CHUNK_BYTES))
         return await self._fetcher.chunk(self.page, offset)

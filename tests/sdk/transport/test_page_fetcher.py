@@ -66,31 +66,17 @@ def fetching(library: Library) -> tuple[PageFetcher, Calls, Page]:
     return made, calls, Page("/a", *answer[0].pages[0])
 
 
-async def rest_of(reader: RangeReader) -> bytes:
-    parts = []
-    while part := await reader.next():
-        parts.append(part)
-    return b"".join(parts)
+async def rest_of(reader: RangeReader, start: int = 0) -> bytes:
+    offsets = range(start, reader.end, CHUNK_BYTES)
+    return b"".join([await reader.chunk_at(offset, reads_ahead=True) for offset in offsets])
 
 
 def test_readers_of_one_page_share_its_chunks() -> None:
     async def play() -> None:
         made, calls, page = fetching(Library(a=(LARGE, [1, 2])))
-        readers = [made.open(page, 0, len(LARGE)) for _ in range(5)]
-        assert await asyncio.gather(*map(rest_of, readers)) == [LARGE] * 5
+        assert await asyncio.gather(*[made.whole(page) for _ in range(5)]) == [LARGE] * 5
         assert sorted(calls.reads()) == list(range(0, len(LARGE), CHUNK_BYTES))
         assert sum(isinstance(message, Digests) for message in calls.asked) <= 2
-
-    asyncio.run(play())
-
-
-@pytest.mark.parametrize(
-    "span", [(0, 0), (5, 6), (MIB - 1, MIB + 1), (2 * MIB, 3 * MIB), (3 * MIB + 7, len(LARGE))]
-)
-def test_range_reader_returns_exactly_the_requested_bytes(span: tuple[int, int]) -> None:
-    async def play() -> None:
-        made, _, page = fetching(Library(a=(LARGE, [1, 2])))
-        assert await rest_of(made.open(page, *span)) == LARGE[slice(*span)]
 
     asyncio.run(play())
 
@@ -99,8 +85,8 @@ def test_range_reader_returns_exactly_the_requested_bytes(span: tuple[int, int])
 def test_reader_prefetches_only_one_chunk() -> None:
     async def play() -> None:
         made, calls, page = fetching(Library(a=(LARGE, [1, 2])))
-        reader = made.open(page, 0, len(LARGE))
-        await reader.next()
+        reader = made.open(page, len(LARGE))
+        await reader.chunk_at(0, reads_ahead=True)
         for _ in range(50):
             await asyncio.sleep(0)
         assert calls.reads() == [0, CHUNK_BYTES]
@@ -114,10 +100,10 @@ def test_reader_avoids_a_failed_holder_for_later_chunks(fault: str) -> None:
     async def play() -> None:
         library = Library(a=(LARGE, [1, 2]))
         made, calls, page = fetching(library)
-        reader = made.open(page, 0, len(LARGE))
-        first = bytes(await reader.next())
+        reader = made.open(page, len(LARGE))
+        first = bytes(await reader.chunk_at(0, reads_ahead=True))
         getattr(library, fault).add(1)
-        assert first + await rest_of(reader) == LARGE
+        assert first + await rest_of(reader, CHUNK_BYTES) == LARGE
         again = {offset // CHUNK_BYTES for offset in calls.reads() if calls.reads().count(offset) > 1}
         assert len(again) <= 2, "later chunks are asked for where they came from"
 
@@ -131,7 +117,7 @@ def test_all_readers_get_an_error_if_no_holder_has_the_page(monkeypatch: pytest.
         library = Library(a=(LARGE, [1]))
         made, _, page = fetching(library)
         library.empty.add(1)
-        readers = [made.open(page, 0, len(LARGE)) for _ in range(2)]
+        readers = [made.open(page, len(LARGE)) for _ in range(2)]
         found = await asyncio.gather(*map(rest_of, readers), return_exceptions=True)
         assert [isinstance(each, DwsError) for each in found] == [True, True]
 
@@ -142,9 +128,9 @@ def test_all_readers_get_an_error_if_no_holder_has_the_page(monkeypatch: pytest.
 def test_chunks_between_two_readers_are_not_fetched() -> None:
     async def play() -> None:
         made, calls, page = fetching(Library(a=(bytes(8 * CHUNK_BYTES), [1, 2])))
-        ahead, behind = made.open(page, 7 * CHUNK_BYTES, page.size), made.open(page, 0, page.size)
-        await ahead.next()
-        await behind.next()
+        ahead, behind = made.open(page, page.size), made.open(page, page.size)
+        await ahead.chunk_at(7 * CHUNK_BYTES, reads_ahead=True)
+        await behind.chunk_at(0, reads_ahead=True)
         for _ in range(50):
             await asyncio.sleep(0)
         assert [offset // CHUNK_BYTES for offset in calls.reads()] == [7, 0, 1]

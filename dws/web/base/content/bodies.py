@@ -142,14 +142,13 @@ class Bodies:
         page.check_available()
 
         async def locate() -> RangeReader:
-            return self._fetcher.open(await self._lookups.replicas(page), start, end)
+            return self._fetcher.open(await self._lookups.replicas(page), end)
 
-        unlocated = RangeReader(self._fetcher, page, start, end)
-        return Download(unlocated, self._files, self._chunks, start, end, locate=locate)
+        return Download(RangeReader(self._fetcher, page, end), self._files, self._chunks, start, None, locate)
 
     def download(self, page: Page, start: int, end: int, own: LocalCopy | None = None) -> Download:
         """Return a download of a byte range of a page whose replicas were just looked up."""
-        return Download(self._fetcher.open(page, start, end), self._files, self._chunks, start, end, own)
+        return Download(self._fetcher.open(page, end), self._files, self._chunks, start, own)
 
     async def served_type(self, page: LocatedPage, name: str, content_type: str) -> str:
         """Complete a page's content type from its first bytes: add the charset of text, or recognize an image

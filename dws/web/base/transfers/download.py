@@ -21,7 +21,7 @@ _STEP_GROWTH_MAX: Final = 4
 
 
 class Download:
-    """One read of the bytes from `start` to `end`, as a context manager. Its methods raise DwsError.
+    """One read of the bytes from `start` to the reader's end, as a context manager. Methods raise DwsError.
 
     With `locate`, the replicas of the reader's page are a guess. `locate` is called before the first fetch,
     and returns a reader with confirmed replicas. So a page from this host's files needs no lookup.
@@ -31,14 +31,14 @@ class Download:
     """
 
     def __init__(
-        self, reader: RangeReader, files: LocalFiles, chunks: HeldChunks, start: int, end: int,
+        self, reader: RangeReader, files: LocalFiles, chunks: HeldChunks, start: int,
         copy: LocalCopy | None = None, locate: Callable[[], Awaitable[RangeReader]] | None = None,
     ) -> None:  # fmt: skip
         self.is_fetched = False
         self._reader, self._locate = reader, locate
         self._local = LocalPage(files, copy)
         self._chunks = chunks
-        self._position, self._end = start, end
+        self._position, self._end = start, reader.end
         self._unsent: ContentRange | None = None
         self._held: HeldChunk | None = None
         self._step_bytes, self._step_at = 0, 0.0

@@ -46,8 +46,8 @@ class Gateway:
 
     def open(self, start=0, end=None, locate=None):
         end = self.page.size if end is None else end
-        reader = self.fetcher.open(self.page, start, end)
-        return download.Download(reader, self.files, self.chunks, start, end, locate=locate)
+        reader = self.fetcher.open(self.page, end)
+        return download.Download(reader, self.files, self.chunks, start, locate=locate)
 
     async def read(self, *span):
         with self.open(*span) as opened:
@@ -117,6 +117,15 @@ def test_file_that_is_damaged_after_a_read_is_not_sent(serving, tmp_path, conten
             (damaged := tmp_path / "damaged").write_bytes(damage(content))
             damaged.rename(gateway.path)
             assert await gateway.read() == content
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("span", [(0, 0), (5, 6), (MIB - 1, MIB + 1), (2 * MIB + 7, len(PHOTO))])
+def test_range_of_a_remote_page_has_exactly_the_requested_bytes(serving, span):
+    async def check():
+        with serving(PHOTO) as gateway:
+            assert await gateway.read(*span) == PHOTO[slice(*span)]
 
     asyncio.run(check())
 
@@ -212,7 +221,7 @@ def test_replicas_are_looked_up_only_for_a_fetch_and_only_once(serving, is_local
     async def check():
         async def locate():
             lookups.append(gateway.fetched_chunks())
-            return gateway.fetcher.open(gateway.page, 0, len(PHOTO))
+            return gateway.fetcher.open(gateway.page, len(PHOTO))
 
         with serving(PHOTO) as gateway, gateway.open(locate=locate) as opened:
             if is_local:
