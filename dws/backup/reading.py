@@ -13,7 +13,6 @@ from typing import BinaryIO
 from dws.backup.base.buffers import own_buffers
 from dws.client.download import Page, ReadPages
 from dws.client.results import OnProgress
-from dws.primitives.grouping import grouped
 from dws.protocol.messages import Record
 from dws.sdk.batching import grouped_by_size
 from dws.sdk.client import Client
@@ -45,10 +44,7 @@ def small_groups(records: Iterable[Record]) -> Iterator[list[Record]]:
     """Yield groups of several small versions that have distinct names and fit in the memory budget."""
     limit_bytes = own_buffers().group_bytes
     for layer in _with_distinct_names(records):
-        for group in (it for it in grouped_by_size(layer) if len(it) > 1):
-            sizes = [record.size for record in group]
-            count = max(1, limit_bytes // max(sizes)) if sum(sizes) > limit_bytes else len(group)
-            yield from grouped(group, count)
+        yield from (group for group in grouped_by_size(layer, limit_bytes) if len(group) > 1)
 
 
 def _with_distinct_names(records: Iterable[Record]) -> Iterable[list[Record]]:

@@ -21,13 +21,13 @@ class Sized(Protocol):
 _Page = TypeVar("_Page", bound=Sized)
 
 
-def grouped_by_size(pages: Iterable[_Page]) -> Iterator[list[_Page]]:
+def grouped_by_size(pages: Iterable[_Page], max_bytes: int = _GROUP_BYTES) -> Iterator[list[_Page]]:
     """Yield batches of consecutive small pages. A page of large or unknown size is a batch of its own."""
     group: list[_Page] = []
     total = 0
     for page in pages:
         small = 0 <= page.size <= _SMALL_BYTES
-        if group and (not small or len(group) == FETCH_MAX_PAGES or total + page.size > _GROUP_BYTES):
+        if group and (not small or len(group) == FETCH_MAX_PAGES or total + page.size > max_bytes):
             yield group
             group, total = [], 0
         if small:
