@@ -118,9 +118,14 @@ class PasswordCalls(ClientCalls):
         require_accepted(hazards, consent.within(prefix))
         marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
+        if not is_last:
+            # Two removals could each rely on the other's user, and end the protection together. The balancer
+            # skips this unchanged record, but checks its version.
+            kept = next(it for it in config.passwords[prefix, previews].users.values() if it.user != user)
+            writes.append(RecordWrite.of(kept, pages[page_of(kept)].version))
         for batch in grouped(writes, _BATCH_RECORDS):
             await write_records(self, batch, entry)
-        if len(removed) < len(in_scope):  # the prefix stays protected, and a user has lost access to it
+        if not is_last:  # the prefix stays protected, and a user has lost access to it
             await require_in_force(self._runner)
         return removed
 

@@ -10,6 +10,7 @@ import pytest
 import dws
 from dws.cli import exits
 from dws.protocol.names import reservation_name
+from dws.sdk import password_calls
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.password_review import apply_addressed_passwords
 from dws.tenancy.audit import AuditEntry
@@ -298,3 +299,20 @@ def test_release_of_a_prefix_does_not_publish_the_applications_files(shared_clus
     if path:
         admin.add_proxy(f"{host}/members", [upstream])
     shared_cluster.command("rm", marker, *([] if path else [data]))
+
+
+def test_two_removals_of_users_cannot_end_a_protection_together(shared_cluster, tmp_path, monkeypatch):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
+    for user in ("ann", "bob"):
+        admin.set_password(shop.folder, user, "1")
+
+    async def after_another_removal(*arguments):
+        monkeypatch.undo()
+        with shared_cluster.client() as other:
+            other.remove_password(shop.folder, "bob")
+        await write_records(*arguments)
+
+    monkeypatch.setattr(password_calls, "write_records", after_another_removal)
+    with pytest.raises(dws.Conflict):
+        admin.remove_password(shop.folder, "ann")
+    assert [shop.visit(credentials=it) for it in ("", "ann:1", "bob:1")] == [401, 200, 401]

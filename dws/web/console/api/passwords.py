@@ -1,18 +1,8 @@
 """The API for the passwords that visitors need for a site, a folder or an address."""
 
-from msgspec.structs import replace
-
 from dws.access.principal import Action
 from dws.errors import BadName
-from dws.tenancy.config import PasswordSetting
-from dws.tenancy.passwords import (
-    PasswordInfo,
-    checked_prefix,
-    checked_user,
-    is_folder_prefix,
-    password_infos,
-    shown_prefix,
-)
+from dws.tenancy.passwords import PasswordInfo, checked_prefix, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import host_and_path, resolved_prefix
 from dws.tenancy.records import ROOT, SitePassword, page_of
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
@@ -75,14 +65,11 @@ async def set_password(call: Call, body: _NewPassword) -> Document:
 
 
 async def remove_password(call: Call, query: _User) -> Document:
-    caller, user = call.caller, checked_user(query.user)
+    caller = call.caller
     _check_change(caller, query.path)
     prefix = resolved_prefix(caller.config, query.path, is_removal=True)
-    setting = caller.config.passwords.get((prefix, query.previews), PasswordSetting(prefix))
-    # Without a witness, two removals could each rely on the other's user, and end the protection together.
-    witness = next((page_of(it) for it in setting.users.values() if it.user != user), "")
-    [info] = await call.guarding(replace(_fact(caller, prefix), witness=witness)).remove_password(
-        query.path, user, previews=query.previews, by=caller.author, **query.accepted
+    [info] = await call.guarding(_fact(caller, prefix)).remove_password(
+        query.path, query.user, previews=query.previews, by=caller.author, **query.accepted
     )
     return _document(info)
 

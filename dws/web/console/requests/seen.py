@@ -40,7 +40,6 @@ class Fact(Struct, frozen=True):
         change: The message for a user who has seen another value.
         pages: The versions of the pages that the value was read from.
         newest: If this is set, the change removes no file or release with a later version.
-        witness: A configuration record that the change leaves alone, but that its commit must find unchanged.
     """
 
     name: str
@@ -48,7 +47,6 @@ class Fact(Struct, frozen=True):
     change: str
     pages: Mapping[str, int] = {}
     newest: int | None = None
-    witness: str = ""
 
 
 class Contents(NamedTuple):
@@ -158,7 +156,6 @@ class GuardedClient(AsyncClient):
         super().__init__(client.internal.runner, timeout_s=WRITE_TIMEOUT_S)
         self._versions = {name: version for fact in facts for name, version in fact.pages.items()}
         self._newest = next((it.newest for it in facts if it.newest is not None), None)
-        self._witnesses = [it.witness for it in facts if it.witness]
 
     async def stat(self, names: Iterable[str]) -> list[PageStat | None]:
         found = await super().stat(names := list(names))
@@ -168,10 +165,6 @@ class GuardedClient(AsyncClient):
         return found
 
     async def put(self, pages: Mapping[str, Any], **options: Any) -> PutResult:
-        # A put has conditions only for its own pages. The balancer checks an identical page, and skips it.
-        for page in filter(None, await self.stat(self._witnesses) if self._witnesses else ()):
-            pages = {**pages, page.record.name: b""}
-            options["extras"] |= {page.record.name: page.record.extra}
         async with self._writing(pages) as versions:
             conditions = {**(options.pop("conditions", None) or {}), **versions}
             return await super().put(pages, conditions=conditions, **options)
