@@ -49,7 +49,7 @@ class RequestRecorder:
         self._timer: asyncio.TimerHandle | None = None
 
     def record(self, request: Exchange, status: int, reason: str) -> None:
-        if self._results.streaks or status >= 500:
+        if self._results.streaks or status >= 500 or request.app_prefix:
             self._results.record(request, status, monotonic())
         if status < FIRST_ERROR_STATUS and not reason:
             # Nearly all requests take this path, so it builds no `Group`.

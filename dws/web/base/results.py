@@ -20,7 +20,7 @@ from dws.protocol.limits import FAILURES_MAX, MIB
 from dws.protocol.messages import DOWN, UNKNOWN, UP, FailureReport, FrontEndBeat, ProxyReport, UpstreamReport
 from dws.protocol.urls import is_reserved
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.web.base.verdicts import SETTLE_S, Streak, is_failure, merged
+from dws.web.base.verdicts import SETTLE_S, ServedUrls, Streak, is_failure, merged
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS
 from dws.web.server.request_fields import host_of
@@ -50,6 +50,10 @@ def _is_for_home_page(request: Exchange) -> bool:
     return request.method == "GET" and not request.query_string and request.app_prefix.endswith(request.path)
 
 
+def _url_in_app(request: Exchange) -> str:
+    return f"{request.app_prefix} {request.path}?{request.query_string}"
+
+
 class Results:
     """One worker's view of the results. Use it only on the event loop's thread.
 
@@ -68,12 +72,15 @@ class Results:
         self._upstreams = upstreams
         self._rows = [table[at : at + ROW_BYTES] for at in range(0, len(table), ROW_BYTES)] if table else []
         self._own_row = self._rows.pop(worker) if table else None
+        self._served = ServedUrls()
         self._noticed_at: dict[Subject, float] = {}
         self._failing: dict[Subject, Streak] = {}
 
     def record(self, request: Exchange, status: int, now: float) -> None:
-        """Count a response. For a status below 500, this is needless while `streaks` is empty."""
+        """Count a response. While `streaks` is empty, only server errors and those of apps are needed."""
         if request.app_prefix:
+            if status < 300:
+                self._served.add(request.method, _url_in_app(request))
             # An app answers 503 at its limits, and may give up on a slow upload in any way.
             has_failed = is_failure(status) and status != 503 and request.is_received
         elif request.is_forwarded or (is_reserved(request.path) and not request.bucket):
@@ -146,7 +153,7 @@ class Results:
             request.method, request.path, f"the latest was {request.method[:20]}, with status {status}", now
         )
         if request.app_prefix:
-            if _is_for_home_page(request):
+            if _is_for_home_page(request) or self._served.has(request.method, _url_in_app(request)):
                 streak.confirm(now)
         elif status == 500:
             streak.confirm_if_widespread()

@@ -22,11 +22,28 @@ SETTLE_S: Final = 3.0
 QUIET_S: Final = 30.0
 #: Failures at this many paths are not the fault of one URL.
 _PATHS_MIN: Final = 3
+_SERVED_MAX: Final = 256
 
 
 def is_failure(status: int) -> bool:
     """Return True for a server error. 501 and 505 are responses to a client's unusual method or version."""
     return status >= 500 and status not in (501, 505)
+
+
+class ServedUrls:
+    """Some of the URLs that a GET has fetched lately. If one of them fails, the request is not at fault."""
+
+    def __init__(self) -> None:
+        self._hashes: set[int] = set()
+
+    def add(self, method: str, url: str) -> None:
+        if method == "GET":
+            if len(self._hashes) >= _SERVED_MAX:
+                self._hashes.clear()  # popular URLs return at once
+            self._hashes.add(hash(url))
+
+    def has(self, method: str, url: str) -> bool:
+        return method == "GET" and hash(url) in self._hashes
 
 
 class Streak(Struct, array_like=True, gc=False):
@@ -38,6 +55,7 @@ class Streak(Struct, array_like=True, gc=False):
         reason: Why the latest request failed.
         tried_at: When an upstream last got a request.
         is_outdone: True if another upstream has served one of the requests that failed.
+        has_regressed: True if one of an upstream's failed requests is among the `ServedUrls`.
     """
 
     succeeded_at: float = -inf
@@ -48,11 +66,13 @@ class Streak(Struct, array_like=True, gc=False):
     reason: str = ""
     tried_at: float = -inf
     is_outdone: bool = False
+    has_regressed: bool = False
 
     def succeed(self, now: float) -> None:
         self.succeeded_at = now
         if self.count:
-            self.count, self.failed_at, self.requests, self.reason, self.is_outdone = 0, (), (), "", False
+            self.count, self.failed_at, self.requests, self.reason = 0, (), (), ""
+            self.is_outdone = self.has_regressed = False
 
     def fail(self, method: str, target: str, reason: str, now: float) -> None:
         self.count, self.reason = self.count + 1, reason[:UPSTREAM_TEXT_MAX]

@@ -16,7 +16,7 @@ from typing import Final, Generic, TypeVar
 
 from dws.protocol.limits import UPSTREAM_TEXT_MAX
 from dws.protocol.messages import UNKNOWN, UP, UpstreamReport
-from dws.web.base.verdicts import FAILURES_MIN, Streak, is_failure
+from dws.web.base.verdicts import FAILURES_MIN, ServedUrls, Streak, is_failure
 
 #: How long requests wait for the restart of a proxy's last upstream.
 RESTART_S: Final = 5.0
@@ -38,6 +38,7 @@ class UpstreamSet(Generic[Server]):
         """The health of each upstream, in the configured order."""
         self.streaks: dict[Server, Streak] = {}
         """The results of each upstream's requests."""
+        self._served = ServedUrls()
         self._loads: dict[Server, int] = {}
         """The requests in progress, with the upstream whose turn is next first."""
         self._probe_at: dict[Server, float] = {}
@@ -72,6 +73,7 @@ class UpstreamSet(Generic[Server]):
         """Record that an upstream answered a request with a status below 400."""
         if server in self.streaks:
             self.streaks[server].succeed(now)
+            self._served.add(method, target)
             for streak in self.streaks.values():
                 if streak.count:
                     streak.confirm_if_outdone(method, target)
@@ -81,6 +83,7 @@ class UpstreamSet(Generic[Server]):
         if (streak := self.streaks.get(server)) is not None:
             was_suspect = streak.is_suspect(now)
             streak.fail(method, target, reason, now)
+            streak.has_regressed |= self._served.has(method, target)
             if not was_suspect and streak.count >= FAILURES_MIN:
                 self.suspect(server, now + _RESTART_PROBE_EVERY_S)
 
@@ -93,10 +96,11 @@ class UpstreamSet(Generic[Server]):
         """Record the status of an upstream's home page, which is 0 without a response."""
         if not self.needs_check(server, now):
             return
-        if not status or is_failure(status):
-            self.streaks[server].confirm(now)
-        elif status < 400:
-            self.streaks[server].succeed(now)
+        streak = self.streaks[server]
+        if 0 < status < 400:
+            streak.succeed(now)
+        elif not status or is_failure(status) or streak.has_regressed:  # many APIs have no home page
+            streak.confirm(now)
 
     def ended(self, server: Server) -> None:
         if server in self._loads:

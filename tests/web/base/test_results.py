@@ -137,6 +137,17 @@ def test_upstream_that_fails_in_another_worker_is_reported_down_until_it_succeed
     assert (gateway.failing_after(2), failing.count) == ([], 0)
 
 
+@pytest.mark.parametrize(
+    ("change", "is_failing"),
+    [({}, True), ({"method": "POST"}, False), ({"query_string": "'"}, False), ({"app_prefix": "/b/"}, False)],
+)
+def test_app_without_a_home_page_fails_if_a_url_that_worked_fails(change, is_failing):
+    gateway, request = Gateway(), {"app_prefix": "/app/"}
+    gateway.respond(200, **request)
+    gateway.respond(500, **request | change)
+    assert gateway.failing_after() == [("app", "/app/")] * is_failing
+
+
 def test_number_of_streaks_is_limited():
     gateway = Gateway()
     for number in range(2 * FAILURES_MAX):

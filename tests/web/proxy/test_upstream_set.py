@@ -146,6 +146,23 @@ def test_home_page_decides_whether_failed_requests_take_an_upstream_out(targets,
 
 
 @pytest.mark.parametrize(
+    ("method", "target", "home_status", "servers"),
+    [
+        ("GET", "/1", 404, "bbbb"),
+        ("GET", "/1", 200, "aabb"),
+        ("GET", "/1?a", 404, "aabb"),
+        ("POST", "/1", 404, "aabb"),
+    ],
+)
+def test_api_without_a_home_page_is_out_if_a_url_that_worked_fails(method, target, home_status, servers):
+    upstreams = healthy("ab")
+    upstreams.served("a", method, target, -10.0)
+    fail_requests(upstreams, "a", MANY_PATHS)
+    upstreams.checked("a", home_status, 1.2)
+    assert chosen(upstreams, 2.0) == servers
+
+
+@pytest.mark.parametrize(
     ("method", "target", "servers"),
     [("GET", "/cart?id=1", "bbbb"), ("GET", "/cart?id=2", "aabb"), ("HEAD", "/cart?id=1", "aabb")],
 )
