@@ -15,7 +15,7 @@ def main() -> None:
     from dws.cli import exits
     from dws.cli.nodes.whole_cluster import run
 
-    interrupts.leave(exits.guarded(lambda: run.main(standalone_mode=False)))
+    interrupts.leave(exits.guarded(lambda: run.main(standalone_mode=False), "run_cluster.py"))
 
 
 if __name__ == "__main__":

@@ -120,7 +120,7 @@ def _as_flags(hazard: Hazard) -> str:
     return " ".join(f"{flag} {shlex.quote(it)}" for it in hazard.names[:NAMED_MAX])
 
 
-def guarded(run: Callable[[], int | None]) -> int:
+def guarded(run: Callable[[], int | None], program: str = "dws") -> int:
     """Call `run` and return its exit code. An exception becomes a message on stderr and an exit code."""
     try:
         code = run()
@@ -128,7 +128,7 @@ def guarded(run: Callable[[], int | None]) -> int:
         sys.stdout.flush()
         return code or OK
     except (KeyboardInterrupt, click.Abort) as error:
-        print("dws: interrupted", file=sys.stderr)
+        print(f"{program}: interrupted", file=sys.stderr)
         return code_of(error)
     except click.exceptions.NoArgsIsHelpError as error:
         print(error.format_message(), file=sys.stderr)
@@ -140,7 +140,7 @@ def guarded(run: Callable[[], int | None]) -> int:
             return FAILED
         line = printable_message(line_of(error))
         hint = windows.git_bash_hint(line) if code_of(error) == USAGE else ""
-        print(f"dws: error: {line}{hint}", file=sys.stderr)
+        print(f"{program}: error: {line}{hint}", file=sys.stderr)
         return code_of(error)
     except Exception as error:
         if is_missing_package(error):
@@ -148,7 +148,7 @@ def guarded(run: Callable[[], int | None]) -> int:
         import traceback
 
         traceback.print_exc()
-        print(f"dws: error: unexpected {error!r}; this is a bug in dws", file=sys.stderr)
+        print(f"{program}: error: unexpected {error!r}; this is a bug in {program}", file=sys.stderr)
         return FAILED
 
 
