@@ -52,7 +52,7 @@ from dws.runtime.endpoints import (
 from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.files.store_directory import RESERVE_NAME, STORE_NAME, ReadOnly, SyncFailed
 from dws.runtime.heap import HeapTrimmer
-from dws.runtime.local_socket import bind_local, remove_sockets
+from dws.runtime.local_socket import bind_local, can_accept, remove_sockets
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
 from dws.stores.pages.background_check import BackgroundCheck
 from dws.stores.pages.consistency_check import walk
@@ -706,7 +706,7 @@ class WebServerNode:
     def _offers_local_socket(self) -> bool:
         # A gateway forwards the requests of its tunnels with the admin role.
         is_trusted = self._keyring is None or self._keyring.is_admin(self._service.user)
-        return self._sockets.local is not None and is_trusted
+        return self._sockets.local is not None and is_trusted and can_accept()
 
     def _refuse(self, peer: bytes, frame: bytes, reason: str) -> None:
         self.server.counters[f"refused: {reason}"] += 1

@@ -16,6 +16,7 @@ import zmq
 from dws.protocol.messages import LocalSocketIs
 
 _DIRECTORY: Final = "socket"
+_SPARE_DESCRIPTORS: Final = 32
 
 
 class PrivateDirectory:
@@ -53,6 +54,14 @@ def bind_local(socket: "zmq.Socket[bytes]", data: Path) -> LocalSocketIs:
         remove_sockets(data)
         socket.bind(directory.endpoint(path.name))
     return offer
+
+
+def can_accept() -> bool:
+    """Return True if descriptors are to spare. Without one, libzmq would abort at the next connection."""
+    try:
+        return len(os.listdir("/proc/self/fd")) + _SPARE_DESCRIPTORS < os.sysconf("SC_OPEN_MAX")
+    except OSError:  # the listing needs a descriptor too
+        return False
 
 
 def remove_sockets(data: Path) -> None:

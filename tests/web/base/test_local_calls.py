@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+import resource
 import signal
 import time
 import warnings
@@ -19,7 +20,7 @@ from dws.auth.keyring import Keyring, keyring_of
 from dws.auth.keys import ClusterKeys
 from dws.client.operation import Operation, Send
 from dws.protocol.limits import CHUNK_BYTES
-from dws.protocol.messages import NOT_HELD, Digests, Fetch, Fetched, Ping, Pong, Read, Unstage
+from dws.protocol.messages import NOT_HELD, Digests, Fetch, Fetched, LocalSocketIs, Ping, Pong, Read, Unstage
 from dws.runtime.endpoints import announced_endpoint, bind_in_a_row
 from dws.runtime.local_socket import PrivateDirectory
 from dws.sdk.transport.asyncio_rpc import LoopCalls
@@ -240,3 +241,13 @@ def test_directory_that_other_users_can_open_is_refused(tmp_path):
     tmp_path.chmod(0o750)
     with pytest.raises(PermissionError, match="another user"):
         PrivateDirectory(tmp_path)
+
+
+def test_server_that_is_short_of_descriptors_makes_no_offer(tmp_path, keys):
+    """libzmq aborts the process if it cannot accept a connection on a Unix socket."""
+    with web_server(tmp_path, keys) as (process, endpoint):
+        _, hard_limit = resource.prlimit(process.pid, resource.RLIMIT_NOFILE)
+        in_use = len(os.listdir(f"/proc/{process.pid}/fd"))
+        for spare, reply in (10, Pong), (100, LocalSocketIs):
+            resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (in_use + spare, hard_limit))
+            assert type(offer_to(Keyring(keys).secure, endpoint)) is reply
