@@ -82,7 +82,7 @@ def run(
         _until(world, "apart", report, _is_spread, "each page is in as many regions as possible")
 
 
-def preload(world: World, pages: int, rng: Random) -> None:
+def preload(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYTES) -> None:
     """Preload pages onto the disks and into the catalog, as if they had been uploaded long ago."""
     copies = world.options.copies
     head = world.catalog.open()
@@ -93,7 +93,7 @@ def preload(world: World, pages: int, rng: Random) -> None:
     regions = list(by_place.values())
     for number in range(1, pages + 1):
         name = f"/page-{number}"
-        data = name.encode().ljust(_PAGE_BYTES, b".")
+        data = name.encode().ljust(page_bytes, b".")
         version = make_version(head.epoch, number)
         digest = blake3(data).digest()
         record = Record(name, version, bytes(16), len(data), digest, b"", "", 0.0, RECORD_FORMAT)
