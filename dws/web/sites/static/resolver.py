@@ -163,9 +163,10 @@ class Resolver:
     async def _file_route(self, table: RouteTable, key: RouteKey, site: CurrentSite | None) -> Route | None:
         """Return the route of the file that a URL names, if no guard, rule or backend concerns the URL."""
         name = name_of(key.root + key.path)
-        if not table.has_folder or is_rules_file(name) or rules_at(table, key.path):
+        is_for_files = table.has_folder and not table.backend_for("GET", key.path)
+        if not is_for_files or is_rules_file(name) or rules_at(table, key.path):
             return None
-        return await (self._released(table, key, name, *site) if site else self._stored(table, key, name))
+        return await (self._released(table, key, name, site) if site else self._stored(table, key, name))
 
     async def _stored(self, table: RouteTable, key: RouteKey, name: str) -> Route | None:
         """Find a file that belongs to no release in the host's catalog.
@@ -190,9 +191,9 @@ class Resolver:
         return Route(target, (), [lookup, *known.lookups])
 
     async def _released(
-        self, table: RouteTable, key: RouteKey, name: str, site: Snapshot, lookups: list[Lookup]
+        self, table: RouteTable, key: RouteKey, name: str, current: CurrentSite
     ) -> Route | None:
-        link = self._link
+        link, (site, lookups) = self._link, current
         if not site.index.may_have(name) or any(map(is_rules_file, site.index.special_files(name))):
             return None
         if not is_left_to_files(table, key, site.rules, site.found.auth, page_exists=True):
