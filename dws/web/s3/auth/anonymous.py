@@ -60,13 +60,10 @@ class AnonymousReads:
         reasons, lookups = await _find_withheld(self._link, config, name, [name])
         if reasons:
             raise S3Error("AccessDenied", f"this object needs a signed request, because {reasons[name]}")
-        allowed = _Allowed(lookups[0].version(name), config.checksum, lookups)
-        if allowed.version:
-            sizes = (
-                _ENTRY_BYTES * (1 + len(it.pages)) + sum(map(getsizeof, it.names)) for it in allowed.lookups
-            )
-            self._allowed.put(name, allowed, sum(sizes))
-        return allowed.version
+        if version := lookups[0].version(name):
+            sizes = (_ENTRY_BYTES * (1 + len(it.pages)) + sum(map(getsizeof, it.names)) for it in lookups)
+            self._allowed.put(name, _Allowed(version, config.checksum, lookups), sum(sizes))
+        return version
 
 
 async def listable_records(link: ClusterLink, reader: Permissions, records: Sequence[Record]) -> list[Record]:

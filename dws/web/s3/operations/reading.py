@@ -252,10 +252,8 @@ async def get_attributes(storage: Storage, request: S3Request) -> None:
     if not asked or not asked <= set(_ATTRIBUTES):
         raise S3Error("InvalidArgument", f"{_ASKED} must list some of {', '.join(_ATTRIBUTES)}")
     found = await storage.require_object(request.settings, request.key, request.version)
-    record, headers = (
-        found.record,
-        [("last-modified", http_date(found.record.modified)), *found.version_headers],
-    )
+    record = found.record
+    headers = [("last-modified", http_date(record.modified)), *found.version_headers]
     if evaluate_read(request.headers, record).status == 304:
         request.respond(304, headers)
         return
