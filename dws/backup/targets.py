@@ -45,9 +45,7 @@ def check_libraries() -> None:
 
     On macOS and Windows, only the extra `http` installs them.
     """
-    if missing := [
-        name for name in ("botocore", "cryptography", "pyrage", "zstandard") if find_spec(name) is None
-    ]:
+    if missing := [name for name in ("botocore", "pyrage", "zstandard") if find_spec(name) is None]:
         raise ConfigError(f"encrypted backups need more Python packages; run: {install_command(missing)}")
 
 

@@ -4,20 +4,12 @@ The recovery key is an age identity, and reads everything. The write key is deri
 cluster. It encrypts content, but decrypts only the metadata that incremental backups and pruning need.
 """
 
-import hmac
 import re
-from base64 import b32decode, b64decode, b64encode
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Final, Self
 
 import pyrage
 from blake3 import blake3
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 
@@ -26,15 +18,6 @@ from dws.primitives.pasted import bare_credential
 
 _PREFIX: Final = "AGE-SECRET-KEY-1"
 _ALTERED: Final = "it is truncated or altered"
-_TO_BASE32: Final = str.maketrans("QPZRY9X8GF2TVDW0S3JN54KHCE6MUA7L", "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567")
-#: The start of an age file (https://age-encryption.org/v1) whose first recipient is an X25519 key.
-_AGE_START: Final = re.compile(
-    rb"(?P<header>age-encryption\.org/v1\n-> X25519 (?P<share>.{43})\n(?P<wrapped_key>.{43}).*?\n---)"
-    rb" (?P<mac>.{43})\n(?P<nonce>.{16})(?=.)",
-    re.DOTALL,
-)
-#: A chunk of an age file has 64 KiB of content and a tag.
-_AGE_CHUNK_BYTES: Final = 65_552
 
 
 @dataclass(frozen=True)
@@ -96,38 +79,9 @@ class RecoveryKey:
         metadata_key = blake3(self.text.encode(), derive_key_context="dws backups 1: metadata").digest()
         return WriteKey(str(pyrage.x25519.Identity.from_str(self.text).to_public()), metadata_key)
 
-    @cached_property
-    def _private_key(self) -> X25519PrivateKey:
-        # The text is Bech32: base 32 with another alphabet, and a checksum of six characters.
-        encoded = self.text[len(_PREFIX) : -6].translate(_TO_BASE32)
-        return X25519PrivateKey.from_private_bytes(b32decode(f"{encoded}===="))
-
-    def decrypt(self, encrypted: bytes | memoryview) -> bytes:
-        """Return the content of an age file. Raises IntegrityError.
-
-        pyrage would take several times as long and hold the GIL, which stops a restore's other threads.
-        """
-        if not (start := _AGE_START.match(encrypted)):
-            raise IntegrityError(_ALTERED)
+    def decrypt(self, encrypted: bytes) -> bytes:
         try:
-            share, wrapped_key = (b64decode(start[it] + b"=") for it in ("share", "wrapped_key"))
-            secret = self._private_key.exchange(X25519PublicKey.from_public_bytes(share))
-            salt = share + self._private_key.public_key().public_bytes_raw()
-            wrapper = ChaCha20Poly1305(_derive(secret, salt, b"age-encryption.org/v1/X25519"))
-            file_key = wrapper.decrypt(bytes(12), wrapped_key, None)
-            mac = hmac.digest(_derive(file_key, b"", b"header"), start["header"], "sha256")
-            if not hmac.compare_digest(b64encode(mac), start["mac"] + b"="):
-                raise IntegrityError(_ALTERED)
-            cipher = ChaCha20Poly1305(_derive(file_key, start["nonce"], b"payload"))
-            rest, chunks = memoryview(encrypted)[start.end() :], list[bytes]()
-            while rest:
-                chunk, rest = rest[:_AGE_CHUNK_BYTES], rest[_AGE_CHUNK_BYTES:]
-                # The nonce numbers the chunks and marks the last one, which reveals a truncation.
-                chunks.append(cipher.decrypt(len(chunks).to_bytes(11) + bytes([not rest]), chunk, None))
-        except (InvalidTag, ValueError):
+            data: bytes = pyrage.decrypt(encrypted, [pyrage.x25519.Identity.from_str(self.text)])
+        except (pyrage.DecryptError, OSError):
             raise IntegrityError(_ALTERED) from None
-        return b"".join(chunks)
-
-
-def _derive(secret: bytes, salt: bytes, purpose: bytes) -> bytes:
-    return HKDF(SHA256(), 32, salt, purpose).derive(secret)
+        return data

@@ -126,10 +126,12 @@ class EncryptedReader(EncryptedBackups, BackupReader):
     def _read_blocks(self, blocks: list[Block]) -> Iterator[bytes]:
         """Download adjacent blocks with one request."""
         first = blocks[0]
-        data = memoryview(self._store.get(first.pack, first.offset, sum(it.length for it in blocks)))
-        return (self._decoded(it, data[it.offset - first.offset :][: it.length]) for it in blocks)
+        data = self._store.get(first.pack, first.offset, sum(it.length for it in blocks))
+        for block in blocks:
+            start = block.offset - first.offset
+            yield self._decoded(block, data[start : start + block.length])
 
-    def _decoded(self, block: Block, encrypted: bytes | memoryview) -> bytes:
+    def _decoded(self, block: Block, encrypted: bytes) -> bytes:
         try:
             frame = self._key.decrypt(encrypted)
             with zstandard.ZstdDecompressor().stream_reader(frame) as stream:
