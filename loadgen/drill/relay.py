@@ -135,8 +135,13 @@ class Relay(AbstractContextManager["Relay"]):
         return sum(way.passed_bytes for way in self._named(ways))
 
     def cut(self, *ways: str) -> None:
-        for way in self._named(ways):
-            self._loop.call_soon_threadsafe(way.is_open.clear)
+        """Return once the cut is in force, so that nothing which happens later can pass it."""
+
+        async def close_ways() -> None:
+            for way in self._named(ways):
+                way.is_open.clear()
+
+        asyncio.run_coroutine_threadsafe(close_ways(), self._loop).result()
 
     def heal(self, *ways: str) -> None:
         for way in self._named(ways):
