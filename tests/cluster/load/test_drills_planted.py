@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from dws.errors import NotFound
+from dws.errors import BehindCatalog, NotFound
 from dws.runtime.processes import NodeProcess
 from dws.sim.consistency.operations import OK, HistoryOp
 from loadgen import cli
@@ -99,7 +99,8 @@ def test_planted_acknowledgement_before_fsync_loses_the_page(cluster: Make, plan
         client.put({"/page": b"page"})
         running.kill("balancer")
     running.start("balancer")
-    with running.client() as client, pytest.raises(NotFound):
+    # If a web server heard of the change before the kill, the balancer itself notices the loss.
+    with running.client() as client, pytest.raises((NotFound, BehindCatalog)):
         client.get("/page")
 
 
