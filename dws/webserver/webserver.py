@@ -1,7 +1,7 @@
 """The web server's state machine: it serves pages, accepts uploads, runs jobs and reports changes.
 
-effects = server.handle(event, now)
-reply, data = server.fetch(request)      reads are plain methods, to avoid event and effect objects
+Events go to `WebServer.handle`, which returns effects. Reads are plain methods, such as `WebServer.fetch`,
+to avoid event and effect objects.
 """
 
 from collections import Counter
