@@ -24,7 +24,6 @@ def broken(released: dict[str, Parameters]) -> dict[str, list[str]]:
     return {name: reasons for name, reasons in found.items() if reasons}
 
 
-@pytest.mark.slow
 def test_documented_names_of_the_last_release_keep_their_signatures(tmp_path):
     extract(PREVIOUS, tmp_path)
     released = json.loads(subprocess.check_output([sys.executable, "-BP", signatures.__file__], cwd=tmp_path))

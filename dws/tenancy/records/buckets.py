@@ -235,6 +235,10 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     closed_at: float = 0.0
 
     @property
+    def selective_rules(self) -> set[LifecycleRule]:
+        return {rule for rule in self.lifecycle if rule.is_selective}
+
+    @property
     def identity(self) -> Identity:
         return self.lineage.identity if self.lineage else Identity()
 
