@@ -27,8 +27,7 @@ class LocatedPage(Page, gc=False):
         later: The reason why `holders` is empty, if it is.
         located_at: The monotonic time at which the balancer reported `holders`.
         reads: The number of times that a replica was chosen since then.
-        host_reads: The number of times that a cache miss has led to this host's disk.
-        read_at: The monotonic time at which the content was last read from that disk, or 0.
+        read_at: The monotonic time at which the content was last read from this host's disk, or 0.
         restored_at: The Unix time at which this version became current again, or 0.
         place: Where this host's index had the content when it was last read. It may have moved since.
     """
@@ -37,7 +36,6 @@ class LocatedPage(Page, gc=False):
     later: Later | None = None
     located_at: float = 0.0
     reads: int = 0
-    host_reads: int = 0
     read_at: float = 0.0
     restored_at: float = 0.0
     place: bytes = b""

@@ -37,8 +37,6 @@ _VERIFIED_MAX: Final = 256 * MIB
 _REPLICAS_AGE_S: Final = 60.0
 #: A page is popular if it is read again within this time.
 _POPULAR_S: Final = 0.1
-#: Fresh memory for a larger page costs more than reading the page from the kernel's page cache again.
-_TINY_BYTES: Final = 16 * KIB
 
 
 class Bodies:
@@ -83,13 +81,12 @@ class Bodies:
         """Return a whole page, and True if this call fetched it from a web server, which counts the visit."""
         local, is_fetched, key = self.local, False, (page.digest, compression)
         if not (compression or key in self._bodies):
-            # Most pages are not read again, so a page is cached on its second read. That copy keeps its site
-            # up while the web server is away.
-            page.host_reads += 1
-            if local is not None and page.host_reads == 1 and page.size <= PAGE_MAX:
+            if local is not None and not page.read_at and page.size <= PAGE_MAX:
+                # The kernel caches a web server's own disk, so a page gets a copy only if it is read again.
+                page.read_at = monotonic()
                 body, local = await local.body(page.record), None
             else:
-                body = self.from_host(page, must_keep=page.host_reads == 2)
+                body = self.from_host(page)
             if body is not None:
                 return body, False
 
@@ -107,11 +104,12 @@ class Bodies:
 
         return await self._bodies.load(key, produce), is_fetched
 
-    def from_host(self, page: LocatedPage, *, must_keep: bool = False) -> bytes | None:
+    def from_host(self, page: LocatedPage) -> bytes | None:
         """Read a small page that is not cached from this host's files. Return None if that is impossible."""
         if (body := self._segments.read(page)) is None:
             return None
-        if (now := monotonic()) < page.read_at + _POPULAR_S or must_keep or page.size <= _TINY_BYTES:
+        # The copy keeps a site up while its web server is away. Once evicted, only a popular page returns.
+        if (now := monotonic()) < page.read_at + _POPULAR_S or not page.read_at:
             self._bodies.put((page.digest, ""), body, len(body))
         page.read_at = now
         return body

@@ -7,7 +7,6 @@ problem, the caller asks a web server instead, which can fail over, and gets a c
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
 from pathlib import Path
 from threading import Thread
 from typing import Final
@@ -24,8 +23,6 @@ from dws.stores.pages.segments import EXTENT_BYTES, SegmentReader, unpack_extent
 _log = logging.getLogger("dws.gateway")
 
 _CLOSE_EVERY_S: Final = 1.0
-#: The files of a server that has stopped stay open for this long, so that its pages outlast a restart.
-_RESTART_S: Final = 30.0
 
 
 class _Store:
@@ -33,7 +30,6 @@ class _Store:
 
     def __init__(self, data: Path) -> None:
         self.data = data
-        self.close_at = inf
         self.segments = SegmentReader(data / SEGMENTS_NAME)
         self._index = WatchedLmdb(lambda: data / STORE_NAME)
         self._opening: Thread | None = None
@@ -105,9 +101,7 @@ class LocalSegments:
             return
         self._close_at = now + _CLOSE_EVERY_S
         for server, store in list(self._stores.items()):
-            data = self._data_directory(server)
-            store.close_at = inf if data else min(store.close_at, now + _RESTART_S)
-            if data in (None, store.data) and now < store.close_at:
+            if self._data_directory(server) == store.data:
                 with suppress(OSError):  # the disk has failed, which its server reports
                     store.segments.close_deleted()
             else:

@@ -9,9 +9,11 @@ import psutil
 import pytest
 
 from dws.client.lookup import LocatedPage
+from dws.primitives.cache import Cache
 from dws.stores.interface import Remember
 from dws.stores.pages import segments
 from dws.stores.pages.page_store import LmdbPageStore
+from dws.web.base.content.bodies import Bodies
 from dws.web.base.content.local_segments import LocalSegments
 from tests.stores.pages.samples import (
     CLUSTER,
@@ -57,6 +59,15 @@ def local(servers):
 def test_first_read_of_a_page_needs_no_web_server(local):
     assert all(local.read(page(name)) == content(name, 1, size) for name, size in SIZES.items())
     assert local.read(page("/0", version=2)) is None
+
+
+def test_page_that_was_read_once_outlasts_its_web_server(local, servers):
+    bodies = Bodies(Cache(QUOTA), None, None, local, None, None)
+    bodies.from_host(page("/2"))
+    servers.clear()
+    local.tick(20.0)
+    assert local.read(page("/2")) is None
+    assert bodies.cached(page("/2"), "") == content("/2", 1, INLINE)
 
 
 @pytest.mark.parametrize("segment", [0, 1, 9])
@@ -126,9 +137,6 @@ def test_segment_is_closed_when_it_is_no_longer_in_use(local, data, servers, is_
             segment.unlink()
     else:
         servers.clear()
-        local.tick(15.0)
-        local.tick(40.0)
-        assert local.read(page("/0")), "the server may only be restarting"
-    local.tick(50.0)
+    local.tick(20.0)
     assert psutil.Process().num_fds() == before - (1 if is_deleted else 2)
     assert local.read(page("/0")) is None
