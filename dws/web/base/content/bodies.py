@@ -82,7 +82,7 @@ class Bodies:
         local, is_fetched, key = self.local, False, (page.digest, compression)
         if not (compression or key in self._bodies):
             if local is not None and not page.read_at and page.size <= PAGE_MAX:
-                # The kernel caches a web server's own disk, so a page gets a copy only if it is read again.
+                # A web server skips the memory cache on a first read: the kernel already caches its files.
                 page.read_at = monotonic()
                 body, local = await local.body(page.record), None
             else:
@@ -108,7 +108,8 @@ class Bodies:
         """Read a small page that is not cached from this host's files. Return None if that is impossible."""
         if (body := self._segments.read(page)) is None:
             return None
-        # The copy keeps a site up while its web server is away. Once evicted, only a popular page returns.
+        # Cache a page on its first read, so that it can be served while the web server is down. After an
+        # eviction, cache it again only if it is popular.
         if (now := monotonic()) < page.read_at + _POPULAR_S or not page.read_at:
             self._bodies.put((page.digest, ""), body, len(body))
         page.read_at = now
