@@ -98,7 +98,7 @@ class DiskHistoryIndex:
             return None
         if (row := self._tables.get(RANKS + position_of(name, version))) is None:
             return None
-        entry = self._indexed(name, row[:RANK_BYTES])
+        entry = self._indexed(history_prefix(HISTORY, name) + row[:RANK_BYTES])
         if entry_checksum(name, entry).to_bytes(4) != row[RANK_BYTES:]:
             raise DamagedCatalog(OUTDATED_ENTRY)
         return entry
@@ -107,11 +107,12 @@ class DiskHistoryIndex:
         """Yield the kept versions of a page that have this former id, in the order of their numbers."""
         if self._tenants.has_history(name):
             for _, rank in scan(self._tables, former_id_prefix(name, former_id)):
-                yield self._indexed(name, rank)
+                yield self._indexed(history_prefix(HISTORY, name) + rank)
 
-    def _indexed(self, name: str, rank: bytes) -> Entry:
-        if (raw := self._tables.get(history_prefix(HISTORY, name) + rank)) is None:
-            raise DamagedCatalog(f"the catalog is damaged: a version of {name} is missing from its history")
+    def _indexed(self, key: bytes) -> Entry:
+        if (raw := self._tables.get(key)) is None:
+            text = f"a version of {_name_in(key)} is missing from its history"
+            raise DamagedCatalog(f"the catalog is damaged: {text}")
         return decode_entry(raw)
 
     def __contains__(self, name: str) -> bool:
@@ -124,7 +125,7 @@ class DiskHistoryIndex:
         if self._tenants.has_history(name):
             start = rank_of(after) + b"\0" if after else b""
             for key, raw in scan(self._tables, history_prefix(table, name), start):
-                yield decode_entry(raw) if table == HISTORY else self._indexed(name, key[-RANK_BYTES:])
+                yield decode_entry(raw) if table == HISTORY else self._indexed(HISTORY + key[1:])
 
     def names(self, prefix: str, after: str, table: bytes = HISTORY) -> Iterator[str]:
         """Yield the sorted names in HISTORY or LISTED that start with `prefix` and follow `after`."""

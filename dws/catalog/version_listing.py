@@ -129,7 +129,7 @@ class _Lister:
             elif not (yield from self._select(page, 0, 1))[0]:
                 reply.after, reply.after_version = page.name, 0
                 return ""
-            if not self._is_full():
+            if self._make_room(1):
                 reply.folders.append(folder)
                 reply.after, reply.after_version = folder, 0
         return folder
@@ -139,32 +139,32 @@ class _Lister:
         at = name.find(delimiter, len(prefix)) if delimiter else -1
         return name[: at + len(delimiter)] if at >= 0 else ""
 
-    def _is_full(self) -> bool:
-        """Return True, and note that more follows, if the reply has no room for another entry."""
+    def _make_room(self, wanted: int) -> int:
+        """Return how many of the wanted entries fit in the reply. If not all do, note that more follows."""
         reply = self.reply
-        reply.more = len(reply.versions) + len(reply.folders) + len(self._forgotten) == self._request.limit
-        return reply.more
+        room = self._request.limit - len(reply.versions) - len(reply.folders) - len(self._forgotten)
+        reply.more = wanted > room
+        return min(wanted, room)
 
     def add_page(self, page: _Page, after_version: int) -> Iterator[None]:
         reply, name, latest = self.reply, page.name, page.current
         limit = self._request.limit - len(reply.versions) + 1
         selected, is_forgotten = yield from self._select(page, after_version, limit)
         if is_forgotten:
-            if self._is_full():
+            if not self._make_room(1):
                 return
             self._forgotten.append(name)
         if latest is None and any(entry.revision.is_listed for entry in selected):
             latest = next(_entries(self._catalog, page, LISTED), None)
-        for entry in selected:
-            if self._is_full():
-                return
+        current = page.current.version if page.current else 0
+        for entry in selected[: self._make_room(len(selected))]:
             record = None if (revision := entry.revision).is_marker else entry.record(name)
             is_latest = latest is not None and entry.version == latest.version
-            current = page.current.version if page.current else 0
             former_id = shown_former_id(self._catalog, name, page.current, entry)
             reply.versions.append(PageVersion(name, revision, record, current, is_latest, former_id))
             reply.after, reply.after_version = name, entry.version
-        reply.after, reply.after_version = name, 0
+        if not reply.more:
+            reply.after, reply.after_version = name, 0
 
     def _select(
         self, page: _Page, after_version: int, limit: int
@@ -228,9 +228,9 @@ class _Lister:
         return entry if entry is not None and self._is_in_view(page.name, entry) else None
 
     def _is_in_view(self, name: str, entry: Entry) -> bool:
+        if self._table is LISTED:
+            return entry.revision.is_listed
         match self._request.view:
-            case View.LISTED:
-                return entry.revision.is_listed
             case View.DELETED:
                 return _was_deleted_since(entry.revision, self._request.at)
             case View.LOST:

@@ -17,7 +17,7 @@ from dws.web.s3.auth.anonymous import listable_records
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.operations.listing_scan import ListingRange, in_key_order, name_of_entry, scan
+from dws.web.s3.operations.listing_scan import ListingRange, in_key_order, in_name_order, name_of_entry, scan
 from dws.web.s3.wire.arguments import key_encoder, limit_of, next_marker, parse_token, token_after
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import etag_of, stored_metadata
@@ -92,8 +92,7 @@ async def _entries(
         )
     except OverBound as error:
         raise S3Error("InvalidArgument", str(error)) from None
-    entries: list[Record | str] = [*listing.records, *listing.folders]
-    return sorted(entries, key=name_of_entry), listing.more
+    return in_name_order(listing.records, listing.folders), listing.more
 
 
 async def _scanned_entries(

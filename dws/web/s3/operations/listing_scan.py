@@ -103,7 +103,7 @@ async def in_key_order(
         passed.append(wanted.after)
     while True:
         found, more = await read(rest)
-        names = list(map(name_of_entry, found))
+        names = list(map(name_of_entry, found)) if passed else []
         repeated = next((name for name in names if name in passed), None)
         entries += found[: names.index(repeated)] if repeated else found
         if not repeated:
@@ -118,6 +118,12 @@ async def in_key_order(
             entries += (it for it in found if name_of_entry(it) == marker)
     entries.sort(key=lambda it: key_of(bucket, name_of_entry(it)))
     return entries[: wanted.limit], more or len(entries) > wanted.limit
+
+
+def in_name_order(pages: list[_Page], folders: list[str]) -> list[_Page | str]:
+    """Merge the two sorted lists of a balancer's reply."""
+    entries: list[_Page | str] = [*pages, *folders]
+    return sorted(entries, key=name_of_entry) if pages and folders else entries
 
 
 def name_of_entry(entry: Record | PageVersion | str) -> str:

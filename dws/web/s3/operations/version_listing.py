@@ -20,15 +20,16 @@ from dws.web.s3.operations.listing import (
     object_xml,
     requested_range,
 )
-from dws.web.s3.operations.listing_scan import ListingRange, in_key_order, name_of_entry, scan
+from dws.web.s3.operations.listing_scan import ListingRange, in_key_order, in_name_order, name_of_entry, scan
 from dws.web.s3.wire.arguments import key_encoder, next_marker
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.names import key_of
 from dws.web.s3.wire.version_ids import LATEST, id_of, parse_id
-from dws.web.s3.wire.xml import element, fields, timestamp
+from dws.web.s3.wire.xml import element, escaped, fields, timestamp
 
 #: The most balancer requests for one response. Each examines a few thousand pages.
 _REQUESTS_MAX: Final = 1_000
+_IS_LATEST: Final = {it: fields(IsLatest=it) for it in (False, True)}
 
 #: A version, a delete marker, or the name of a folder.
 _Entry = PageVersion | str
@@ -53,9 +54,9 @@ async def list_versions(storage: Storage, request: S3Request) -> None:
             NextKeyMarker=next_marker(query, key_of(bucket, name_of_entry(last))),
             NextVersionIdMarker=None if isinstance(last, str) else id_of(last.revision, last.former_id),
         )
-    keyed = [(encode(key_of(bucket, name_of_entry(it))), it) for it in entries]
-    versions = [_version_xml(request, key, it) for key, it in keyed if not isinstance(it, str)]
-    folders = [folder_xml(key) for key, it in keyed if isinstance(it, str)]
+    pages = [it for it in entries if not isinstance(it, str)]
+    versions = [_version_xml(request, encode(key_of(bucket, it.name)), it) for it in pages]
+    folders = [folder_xml(encode(key_of(bucket, it))) for it in entries if isinstance(it, str)]
     respond_xml(request, "ListVersionsResult", markers, head_xml(request, is_truncated), *versions, *folders)
 
 
@@ -91,7 +92,7 @@ async def _versions(storage: Storage, bucket: str, wanted: ListingRange) -> tupl
     pager = versions_of(storage.client, request, OBJECTS)
     for _ in range(_REQUESTS_MAX):
         reply = await pager.next()
-        entries += _merged(reply.versions, reply.folders)
+        entries += in_name_order(reply.versions, reply.folders)
         if len(entries) > limit or not reply.more:
             return entries[:limit], len(entries) > limit
         pager.request.limit = min(limit + 1 - len(entries), LIST_MAX_ENTRIES)
@@ -111,13 +112,10 @@ async def _scanned_versions(storage: Storage, bucket: str, wanted: ListingRange)
     return await scan(bucket, wanted, pager, next_versions)
 
 
-def _merged(versions: list[PageVersion], folders: list[str]) -> list[_Entry]:
-    entries: list[_Entry] = [*versions, *folders]
-    return sorted(entries, key=name_of_entry)
-
-
 def _version_xml(request: S3Request, key: str, entry: PageVersion) -> str:
-    details = fields(VersionId=id_of(entry.revision, entry.former_id), IsLatest=entry.is_latest) + OWNER
+    # Formatted by hand for speed. Only a former id can need escaping.
+    version_id = escaped(entry.former_id) if entry.former_id else id_of(entry.revision)
+    details = f"<VersionId>{version_id}</VersionId>{_IS_LATEST[entry.is_latest]}{OWNER}"
     if entry.record is None:
         return element("DeleteMarker", fields(Key=key, LastModified=timestamp(entry.revision.since)), details)
     return object_xml("Version", key, entry.record, details + metadata_xml(request, entry.record))
