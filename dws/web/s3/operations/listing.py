@@ -8,7 +8,7 @@ from dws.access.principal import Action
 from dws.errors import OverBound
 from dws.protocol.extras import TAGS
 from dws.protocol.limits import NAME_MAX_BYTES
-from dws.protocol.messages import Listing, Record
+from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.inputs.guessed_types import page_type
 from dws.sdk.paging import pages_of
@@ -35,9 +35,9 @@ async def list_objects(storage: Storage, request: S3Request) -> None:
         raise S3Error("InvalidArgument", "list-type must be 1 or 2")
     if query.get("list-type") == "2":
         token, start = query.get("continuation-token"), query.get("start-after")
-        listing, last = await list_page(storage, request, parse_token(token) if token else start or "")
+        entries, last = await list_page(storage, request, parse_token(token) if token else start or "")
         own = fields(
-            KeyCount=len(listing.records) + len(listing.folders),
+            KeyCount=len(entries),
             StartAfter=start and encode(start),
             ContinuationToken=token,
             NextContinuationToken=last and token_after(last),
@@ -45,15 +45,13 @@ async def list_objects(storage: Storage, request: S3Request) -> None:
         owner = OWNER if query.get("fetch-owner") == "true" else ""
     else:
         marker = query.get("marker", "")
-        listing, last = await list_page(storage, request, marker)
+        entries, last = await list_page(storage, request, marker)
         own, owner = fields(Marker=encode(marker), NextMarker=last and next_marker(query, last)), OWNER
     bucket = request.bucket
-    objects = [
-        object_xml("Contents", encode(key_of(bucket, it.name)), it, owner + metadata_xml(request, it))
-        for it in listing.records
-    ]
-    folders = [folder_xml(encode(key_of(bucket, folder))) for folder in listing.folders]
-    respond_xml(request, "ListBucketResult", own, head_xml(request, listing.more), *objects, *folders)
+    records = [it for it in entries if not isinstance(it, str)]
+    objects = [object_xml(request, "Contents", encode(key_of(bucket, it.name)), it, owner) for it in records]
+    folders = [folder_xml(encode(key_of(bucket, it))) for it in entries if isinstance(it, str)]
+    respond_xml(request, "ListBucketResult", own, head_xml(request, last is not None), *objects, *folders)
 
 
 def requested_range(request: S3Request, after: str) -> ListingRange:
@@ -65,15 +63,15 @@ def requested_range(request: S3Request, after: str) -> ListingRange:
     return ListingRange(*span_of(request.bucket, query.get("prefix", ""), after), delimiter, limit)
 
 
-async def list_page(storage: Storage, request: S3Request, after: str) -> tuple[Listing, str | None]:
-    """Return one batch of an S3 listing and, if more results follow, its last object key or folder."""
+async def list_page(
+    storage: Storage, request: S3Request, after: str
+) -> tuple[list[Record | str], str | None]:
+    """Return the pages and folders of one response and, if more results follow, its last key or folder."""
     bucket, wanted = request.bucket, requested_range(request, after)
     entries, more = await in_key_order(bucket, wanted, partial(_entries, storage, request))
     if not entries:
         await storage.require_bucket(bucket)
-    folders = [it for it in entries if isinstance(it, str)]
-    listing = Listing([it for it in entries if not isinstance(it, str)], more, folders)
-    return listing, key_of(bucket, name_of_entry(entries[-1])) if more else None
+    return entries, key_of(bucket, name_of_entry(entries[-1])) if more else None
 
 
 async def _entries(
@@ -122,7 +120,9 @@ def head_xml(request: S3Request, is_truncated: bool) -> str:
     )
 
 
-def object_xml(tag: str, key: str, record: Record, details: str) -> str:
+def object_xml(request: S3Request, tag: str, key: str, record: Record, details: str) -> str:
+    if request.query.get("metadata") == "true":
+        details += _metadata_xml(request, record)
     # Formatted by hand for speed: there can be a thousand entries, and only the key needs escaping.
     return (
         f"<{tag}><Key>{escaped(key)}</Key>"
@@ -131,10 +131,8 @@ def object_xml(tag: str, key: str, record: Record, details: str) -> str:
     )
 
 
-def metadata_xml(request: S3Request, record: Record) -> str:
-    """Return an object's headers and tags if MinIO's option `metadata` asks for them, as `mc find` does."""
-    if request.query.get("metadata") != "true":
-        return ""
+def _metadata_xml(request: S3Request, record: Record) -> str:
+    """Return an object's headers and tags, which `mc find` asks for with MinIO's option `metadata`."""
     if not request.permissions.allows(Action.READ, request.bucket, key_of(request.bucket, record.name)):
         return ""
     headers = {

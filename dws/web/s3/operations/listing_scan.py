@@ -122,7 +122,7 @@ async def in_key_order(
 
 def in_name_order(pages: list[_Page], folders: list[str]) -> list[_Page | str]:
     """Merge the two sorted lists of a balancer's reply."""
-    entries: list[_Page | str] = [*pages, *folders]
+    entries: list[_Page | str] = pages + folders
     return sorted(entries, key=name_of_entry) if pages and folders else entries
 
 

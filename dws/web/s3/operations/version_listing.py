@@ -4,7 +4,7 @@ from functools import partial
 from typing import Final
 
 from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
-from dws.protocol.messages import PageVersion, Revision, Versions, View
+from dws.protocol.messages import PageVersion, Record, Revision, Versions, View
 from dws.protocol.names import name_error
 from dws.protocol.namespace import OBJECTS
 from dws.protocol.version_ids import UNISSUED
@@ -12,14 +12,7 @@ from dws.sdk.paging import versions_of
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.operations.listing import (
-    folder_xml,
-    head_xml,
-    list_page,
-    metadata_xml,
-    object_xml,
-    requested_range,
-)
+from dws.web.s3.operations.listing import folder_xml, head_xml, list_page, object_xml, requested_range
 from dws.web.s3.operations.listing_scan import ListingRange, in_key_order, in_name_order, name_of_entry, scan
 from dws.web.s3.wire.arguments import key_encoder, next_marker
 from dws.web.s3.wire.errors import S3Error
@@ -46,7 +39,9 @@ async def list_versions(storage: Storage, request: S3Request) -> None:
         wanted = wanted._replace(after_version=await _marked_version(storage, wanted.after, after_id))
         entries, is_truncated = await in_key_order(bucket, wanted, partial(_versions, storage, bucket))
     else:
-        entries, is_truncated = await _null_versions(storage, request, marker)
+        found, last_key = await list_page(storage, request, marker)
+        entries = [it if isinstance(it, str) else _null_version(it) for it in found]
+        is_truncated = last_key is not None
     markers = fields(KeyMarker=encode(marker), VersionIdMarker=id_marker)
     if is_truncated:
         last = entries[-1]
@@ -68,12 +63,9 @@ async def _marked_version(storage: Storage, name: str, marker: int | str) -> int
     return found.version if found else UNISSUED
 
 
-async def _null_versions(storage: Storage, request: S3Request, marker: str) -> tuple[list[_Entry], bool]:
-    """List a bucket without versioning, in which each object has one version."""
-    listing, _ = await list_page(storage, request, marker)
-    versions = [PageVersion(it.name, Revision(it.version), it, it.version, True) for it in listing.records]
-    entries: list[_Entry] = [*versions, *listing.folders]
-    return sorted(entries, key=lambda it: key_of(request.bucket, name_of_entry(it))), listing.more
+def _null_version(record: Record) -> PageVersion:
+    """Return the only version of an object in a bucket without versioning."""
+    return PageVersion(record.name, Revision(record.version), record, record.version, True)
 
 
 async def _versions(storage: Storage, bucket: str, wanted: ListingRange) -> tuple[list[_Entry], bool]:
@@ -118,4 +110,4 @@ def _version_xml(request: S3Request, key: str, entry: PageVersion) -> str:
     details = f"<VersionId>{version_id}</VersionId>{_IS_LATEST[entry.is_latest]}{OWNER}"
     if entry.record is None:
         return element("DeleteMarker", fields(Key=key, LastModified=timestamp(entry.revision.since)), details)
-    return object_xml("Version", key, entry.record, details + metadata_xml(request, entry.record))
+    return object_xml(request, "Version", key, entry.record, details)
