@@ -116,7 +116,8 @@ def connect(
     )
 
 
-def _page_calls(client: "Client") -> ClientCalls:
+def page_calls(client: "Client") -> ClientCalls:
+    """Like `calls_of`, but only for the methods that read and write pages, which load sooner."""
     client._reconnect_if_forked()
     return client._calls
 
@@ -124,7 +125,7 @@ def _page_calls(client: "Client") -> ClientCalls:
 def _blocking(
     call: "_Call[ClientCalls, _Arguments, Result]",
 ) -> Callable[Concatenate["Client", _Arguments], Result]:
-    return _wrapped(call, _page_calls)
+    return _wrapped(call, page_calls)
 
 
 def _wrapped(
@@ -333,9 +334,9 @@ class Client(ClientState, ReconnectsAfterFork):
         if mode == "rb":
             if unknown := sorted(options.keys() - {"version"}):
                 raise TypeError(f"{unknown[0]} is not an option for reading; to write, pass the mode 'wb'")
-            return OpenPage(partial(_page_calls, self), name, **options)
+            return OpenPage(partial(page_calls, self), name, **options)
         if mode == "wb":
-            _page_calls(self)._runner.check_usable()
+            page_calls(self)._runner.check_usable()
             return PageWriter(self.put, name, **options)
         raise ValueError(f"mode must be 'rb' or 'wb', got {mode!r}; for text, use io.TextIOWrapper")
 
@@ -359,15 +360,15 @@ class Client(ClientState, ReconnectsAfterFork):
             yield from complete(pager.next_records())
 
     async def _ask(self, request: object) -> object:
-        # `_page_calls` runs for each request of a listing, because the process may fork between two of them.
-        return await _page_calls(self).internal.call(request)
+        # `page_calls` runs for each request of a listing, because the process may fork between two of them.
+        return await page_calls(self).internal.call(request)
 
 
 def _blocking_internal(
     call: Callable[Concatenate[Internals, _Arguments], Coroutine[object, None, Result]],
 ) -> Callable[Concatenate["BlockingInternals", _Arguments], Result]:
     def method(own: "BlockingInternals", /, *given: _Arguments.args, **options: _Arguments.kwargs) -> Result:
-        return complete(call(_page_calls(own._client).internal, *given, **options))
+        return complete(call(page_calls(own._client).internal, *given, **options))
 
     return method
 
@@ -382,7 +383,7 @@ class BlockingInternals:
 
     @property
     def runner(self) -> Dispatcher:
-        return _page_calls(self._client)._runner
+        return page_calls(self._client)._runner
 
     def run(
         self,
@@ -409,7 +410,7 @@ class BlockingInternals:
 
 def calls_of(client: Client) -> "AllCalls":
     """Return the coroutine API behind a blocking client, so that code can be shared with the asyncio one."""
-    calls = _page_calls(client)
+    calls = page_calls(client)
     if type(calls) is ClientCalls:
         # The subclass adds only methods. Other threads may be using the object, so it is not replaced.
         calls.__class__ = _all_calls()

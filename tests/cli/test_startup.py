@@ -27,3 +27,14 @@ def test_ls_loads_only_what_a_listing_needs(shared_cluster, uses_tunnel):
     loaded = set(re.findall(r"^import '(\S+)'", result.stderr.partition("import 'site'")[2], re.MULTILINE))
     assert "dws.sdk.client" in loaded
     assert not loaded & {*UNUSED.split(), *(() if uses_tunnel else ONLY_FOR_THE_TUNNEL.split())}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 2])
+def test_put_does_not_load_the_calls_that_manage_a_cluster(shared_cluster, tmp_path, count):
+    for number in range(count):
+        (tmp_path / f"{number}.txt").write_text("a")
+    folder = f"/{shared_cluster.bucket()}/"
+    result = finish(shared_cluster.spawn("put", str(tmp_path), "--to", folder, env={"PYTHONVERBOSE": "1"}))
+    assert result.stdout.startswith(f"stored {count} page")
+    assert "import 'dws.bulk.review'" in result.stderr and "import 'dws.sdk.all_calls'" not in result.stderr

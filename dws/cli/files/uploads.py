@@ -140,7 +140,7 @@ def put(
     # Imported late, so that `--help` does not load zmq.
     from dws.bulk.review import FileChange
     from dws.bulk.uploads import check_patterns, hidden_files
-    from dws.sdk.client import calls_of
+    from dws.sdk.client import page_calls
 
     if no_hidden and include_hidden:
         raise click.UsageError("use only one of --no-hidden and --include-hidden")
@@ -188,7 +188,7 @@ def put(
     removed, old_names = (change.surplus_names, change.old_names()) if change else ((), {})
     check_patterns(use, to, target.config or ClusterConfig(), plan, removed)
     reviewed = FileChange(
-        calls_of(target.client), Consent.of(with_page_names(allow_secret, plan), **accepted).within(to),
+        page_calls(target.client), Consent.of(with_page_names(allow_secret, plan), **accepted).within(to),
         {it.name: it.head for it in plan}, removed, old_names=old_names, left_out=hidden.files + configs,
         config=target.config, confirm=prompts.confirmation(may_ask=may_ask),
     )  # fmt: skip
@@ -319,8 +319,11 @@ def _put_many(
     Each batch is atomic, but the whole upload is not. After a failure, a warning says how many were stored.
     """
     from dws.sdk.calls import ClientCalls
+    from dws.sdk.client import page_calls
+    from dws.sdk.transport.thread_runner import complete
 
-    stored = 0
+    # `ClientCalls` does not repeat the review.
+    calls, stored = page_calls(client).internal.sibling(ClientCalls), 0
 
     def progress(update: "Progress") -> None:
         nonlocal stored
@@ -331,12 +334,7 @@ def _put_many(
     bar = ProgressBar("put", len(plan), sum(page.size for page in plan))
     with bar:
         try:
-            result = client.internal.run(
-                # `ClientCalls` does not repeat the review.
-                lambda it: it.internal.sibling(ClientCalls).upload_files(
-                    plan, on_progress=progress, **options
-                )
-            )
+            result = complete(calls.upload_files(plan, on_progress=progress, **options))
         except DwsError:
             if stored:
                 output.warn(
@@ -369,7 +367,7 @@ def _put_stdin(
     options: dict[str, Any], consent: Consent,
 ) -> None:  # fmt: skip
     from dws.bulk.review import FileChange
-    from dws.sdk.client import calls_of
+    from dws.sdk.client import page_calls
 
     if name.endswith("/"):
         raise click.UsageError("- (standard input) requires a full page name: --to /name")
@@ -379,7 +377,7 @@ def _put_stdin(
         return output.data(f"- → {output.printable(name)}")
     source, written = _StandardInput(), WrittenFiles()
     stored = {name: lambda size_bytes: source.start[:size_bytes]}
-    reviewed = FileChange(calls_of(target.client), consent, stored, config=target.config)
+    reviewed = FileChange(page_calls(target.client), consent, stored, config=target.config)
     _review(session, reviewed, {name: name})
     with target.client as client, reviewed:
         info = _put_one(client, name, source, condition, options, written)
