@@ -114,6 +114,7 @@ from dws.protocol.messages import (
     Pong,
     Rebalance,
     Record,
+    Redeem,
     Remove,
     Reserve,
     Resume,
@@ -289,9 +290,7 @@ class Balancer:
             return [Answer(token, refusal)]
         match message:
             case Reserve():
-                if refusal := config_refusal(message, self.catalog):
-                    return [Answer(token, refusal)]
-                return self.batches.reserve(token, message, event.is_from_admin, now)
+                return self._reserve(token, message, event.is_from_admin, now)
             case Await():
                 return self.batches.await_(token, message, now)
             case Abort():
@@ -329,6 +328,18 @@ class Balancer:
             case Ping():
                 return [Answer(token, Pong("balancer", 0, self._head.epoch, 0, self.decisions.handed))]
         raise AssertionError(f"no handler for {type(message).__name__}")
+
+    def _reserve(self, token: int, request: Reserve, is_from_admin: bool, now: float) -> Effects:
+        if refusal := config_refusal(request, self.catalog):
+            return [Answer(token, refusal)]
+        if not isinstance(request, Redeem):
+            return self.batches.reserve(token, request, is_from_admin, now)
+        effects: Effects = []
+        for receipt in request.receipts:
+            if (server := self._by_incarnation(receipt.incarnation)) is not None:
+                _, fresh = self.sync.stored(server.number, receipt.incarnation, receipt.changes, now)
+                effects += self._applied(server.number, fresh, now)
+        return effects + self.batches.redeem(token, request, now)
 
     def _confirm(self, token: int, prefix: str) -> Effects:
         if isinstance(decision := self.closure.confirmation(prefix), Error):

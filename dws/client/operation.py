@@ -5,14 +5,16 @@ is `finished`, with `result` or `error` set. Each of these methods returns the r
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from math import inf
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
 from dws.client.locations import Locations
 from dws.client.replica_weights import ReplicaWeights
+from dws.client.tickets import Tickets
 from dws.errors import DwsError, TimedOut, Unreachable
 from dws.primitives.plurals import names_text
 from dws.protocol.limits import DIRECT_MAX_BYTES, LIST_MAX_ENTRIES
@@ -56,6 +58,14 @@ class Send(Struct, gc=False):
     data: Any = None
 
 
+class LastWrite(NamedTuple):
+    """The balancer's epoch and latest decision when a write of this client last became visible."""
+
+    epoch: int
+    decision: int
+    at: float
+
+
 class _Penalty(Struct):
     until: float
     length_s: float
@@ -73,6 +83,10 @@ class Directory:
         self.place = place
         self.is_visitor = True
         """False if the web servers should not count this client's downloads as visits."""
+        self.is_node = False
+        """True for a gateway. It has the node role, which some shortcuts for writes need."""
+        self.tickets = Tickets()
+        self.last_write = LastWrite(0, 0, -inf)
         self.is_on_own_host: Callable[[int], bool] = lambda server: False
         """Tells whether the web server with this number is known to be on the client's host."""
         self.locations = Locations(max_stale_s) if max_stale_s else None
@@ -130,8 +144,9 @@ class Directory:
         if self.locations is not None:
             self.locations.failed(server)
 
-    def changed(self, names: Iterable[str]) -> None:
+    def changed(self, names: Collection[str]) -> None:
         """Evict cached locations of pages that this client has written or removed, or has tried to."""
+        self.tickets.changed(names)
         if self.locations is not None:
             self.locations.forget(names)
 

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from dws.client.spans import SpanOutbox, SpanSource
 from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES
-from dws.protocol.messages import ANY, CommitPage, ObjectLock, StagePart
+from dws.protocol.messages import ANY, CommitPage, ObjectLock, SpoolFile, StagePart
 from patterns.line import Share
 
 
@@ -30,6 +30,30 @@ class PutItem(Struct):
     lock: ObjectLock | None = None
     on_digest: Callable[[bytes], None] | None = None
     """Called with a digest that was unknown, once the page has been read."""
+    is_forced: bool = False
+    """True if the page gets a new version even if it is unchanged."""
+
+
+class SpoolSource:
+    """A page that a gateway writes to a file while it arrives, so that it can be read again.
+
+    The file is on the disk of one of `servers`, which the balancer chooses. That web server can take the file
+    as its copy. Once the page is complete, the owner sets its size and digest, and then `file`.
+    """
+
+    rereadable = True
+
+    def __init__(self, servers: list[int]) -> None:
+        self.servers = servers
+        self.server: int | None = None
+        """The balancer's choice, once it is known. 0 means that the page cannot be spooled."""
+        self.is_stored_there = False
+        self.size_bytes = 0
+        self.file: SpoolFile | None = None
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Raise BlockingIOError until the bytes have arrived, and past the end until `file` is set."""
+        raise NotImplementedError
 
 
 class _Sent(Struct):
@@ -40,11 +64,13 @@ class _Sent(Struct):
 class Outbox:
     """The send queue of one upload attempt, which turns the pages in `items` into data messages.
 
-    `skip` has the indexes of pages not to send.
+    `skip` has the indexes of pages not to send. With `takes_file`, the only page is spooled on the disk of
+    the receiving server, and there is nothing to send.
     """
 
-    def __init__(self, items: list[PutItem], skip: set[int], version: int) -> None:
+    def __init__(self, items: list[PutItem], skip: set[int], version: int, takes_file: bool = False) -> None:
         self.version = version
+        self.takes_file = takes_file
         self.bytes_done = 0
         self.started = False
         self.is_starved = False
@@ -100,8 +126,10 @@ class Outbox:
         """Return (id, page ranges, data) of each upload message that fits in the flow-control window now."""
         messages = []
         self.started = True
-        self.is_starved = False
-        while not self.all_sent and share.room() > 0:
+        self.is_starved = self.takes_file and self._items[0].source.file is None
+        if self.takes_file and not self.is_starved:
+            self._unsent.clear()
+        while not (self.all_sent or self.takes_file) and share.room() > 0:
             if self._resend:
                 serial = self._resend.popleft()
             else:
@@ -163,7 +191,7 @@ class Outbox:
             data = item.source.read(offset, length + is_last)
             if len(data) != length:
                 raise OSError(f"{item.name} changed size while it was being read")
-        if not item.digest:
+        if not (item.digest or isinstance(item.source, SpoolSource)):
             if not offset:
                 self._hashes[index] = blake3()
             self._hashes[index].update(data)

@@ -6,11 +6,11 @@ that the old id never took effect. Unless the error is OutcomeUnknown, a failed 
 the client aborts a batch that might still commit before it reports the error.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from math import inf
 from typing import Any, Final
 
-from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Operation, Send
+from dws.client.operation import BALANCER_TIMEOUT_S, Directory, LastWrite, Operation, Send
 from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, Stale, TimedOut
 from dws.protocol.messages import Abort, Await, Error, Outcome, Ping, Pong
 
@@ -20,6 +20,8 @@ _RETRY_S: Final = 0.05
 _FINAL_OUTCOME_ONLY: Final = 1 << 16
 #: How long after its deadline an operation keeps asking the balancer for the outcome of its batch.
 ABORT_WAIT_S: Final = 2.0
+#: For this long, the outcome of a gateway's last write saves the ping that precedes a removal.
+_LAST_WRITE_S: Final = 1.0
 NOT_DECIDED: Final = "timed out before the batch was committed"
 NOT_ASKED: Final = "the balancer did not say whether the write took effect; check the pages with stat"
 
@@ -79,6 +81,10 @@ class BatchOperation(Operation):
             # Use the cached epoch. If it is stale, the balancer says so and the batch restarts.
             self._epoch = self.directory.epoch
             return self.place(now)
+        epoch, decision, at = self.directory.last_write
+        if now < at + _LAST_WRITE_S and epoch == self.directory.epoch and self._attempt == 1:
+            self._epoch, self._decision = epoch, decision
+            return self.place(now)
         return [self.to_balancer(Ping(), ("ping", self._attempt))]
 
     def resume(self, now: float) -> list[Send]:
@@ -104,7 +110,7 @@ class BatchOperation(Operation):
         super().fail(error)
 
     @property
-    def names(self) -> Iterable[str]:
+    def names(self) -> Collection[str]:
         """The names of the pages that the batch changes."""
         raise NotImplementedError
 
@@ -195,10 +201,14 @@ class BatchOperation(Operation):
         match message.state:
             case "visible":
                 self.settled(message)
+                if message.decision and self.directory.is_node:
+                    self.directory.last_write = LastWrite(self._epoch, message.decision, now)
+                if message.ticket is not None:
+                    self.directory.tickets.add(message.ticket, now)
             case "conflict":
                 return self.conflicted(message.text, message.names, now)
             case "never":
-                return self._was_never(message.text)
+                return self._was_never(message.text, now)
             case _:
                 self._asked = message.asked
                 if message.asked and not self.is_wanted():
@@ -222,7 +232,7 @@ class BatchOperation(Operation):
         if error.code == Conflict.code:
             return self.conflicted(error.text, error.names, now)
         if error.code == NeverStored.code:
-            return self._was_never(error.text)
+            return self._was_never(error.text, now)
         return self.give_up(error.exception(), now)
 
     def await_(self) -> list[Send]:
@@ -232,7 +242,7 @@ class BatchOperation(Operation):
         request = Await(self._batch, _FINAL_OUTCOME_ONLY, AWAIT_TIMEOUT_S, self._asked)
         return [self.to_balancer(request, ("await", self._attempt), AWAIT_TIMEOUT_S + BALANCER_TIMEOUT_S)]
 
-    def _was_never(self, text: str) -> list[Send]:
+    def _was_never(self, text: str, now: float) -> list[Send]:
         """Ping the balancer after it dropped the batch, to retry the write if the balancer restarted."""
         self._last_error = text
         self._may_be_decided = False

@@ -1,16 +1,18 @@
 """Operations that put and remove pages. A put gets servers assigned, sends its bytes, and then commits."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection
 from math import inf
 from typing import Any, Final
 
 from msgspec import Struct
 
 from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Send
-from dws.client.outbox import Outbox, PutItem
+from dws.client.outbox import Outbox, PutItem, SpoolSource
 from dws.client.outcome import AWAIT_TIMEOUT_S, BatchOperation
-from dws.client.spans import SpanOutbox, SpanSource
+from dws.client.spans import SpanSource
+from dws.client.upload_targets import Target
 from dws.errors import (
+    BadRequest,
     DwsError,
     ErrorReason,
     Full,
@@ -25,7 +27,7 @@ from dws.errors import (
     space_remedy,
 )
 from dws.primitives.versions import old_peer_refusal
-from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, KIB, LEVEL
+from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, DIRECT_MAX_BYTES, KIB, LEVEL
 from dws.protocol.messages import (
     ANY,
     Assemble,
@@ -33,6 +35,7 @@ from dws.protocol.messages import (
     AssemblePart,
     Await,
     Commit,
+    CommitFile,
     CommitPage,
     Committed,
     Error,
@@ -69,56 +72,8 @@ _AVOID_MAX: Final = 64
 #: instead. This is slightly less than the time after which the balancer assigns those other servers.
 _SLOW_COMMIT_S: Final = 0.9
 
-#: A backup is left out after this long without progress.
-_STALLED_S: Final = 5.0
-
-
-class _Backup(Struct):
-    server: ServerRef
-    spans: SpanOutbox
-    progress_at: float
-
-
-class SpanBackups:
-    """The backup servers that are assembling a batch.
-
-    The backups of a completed object already hold its parts. The client has each of them assemble the object
-    while the primary does, so that none has to copy it afterwards. This is only an optimization: a backup
-    that fails or stalls is left out, and the balancer then has the object copied as usual.
-    """
-
-    def __init__(self) -> None:
-        self._backups: dict[int, _Backup] = {}
-        self._left_out: set[int] = set()
-
-    def begin(self, servers: Iterable[ServerRef], sources: Mapping[int, SpanSource], now: float) -> None:
-        """Start from the beginning on `servers`, except on those that were left out before. `sources` maps
-        each page's index in the batch to its byte ranges."""
-        able = (it for it in servers if it.number not in self._left_out)
-        self._backups = {server.number: _Backup(server, SpanOutbox(sources), now) for server in able}
-
-    @property
-    def servers(self) -> list[ServerRef]:
-        return [backup.server for backup in self._backups.values()]
-
-    @property
-    def outboxes(self) -> list[tuple[ServerRef, SpanOutbox]]:
-        return [(backup.server, backup.spans) for backup in self._backups.values()]
-
-    def take(self, number: int, reply: object, now: float) -> bool:
-        """Handle a backup's reply to Assemble (None after a timeout). Return False if it is now left out."""
-        backup = self._backups[number]
-        backup.spans.is_asked = False
-        if isinstance(reply, Assembled):
-            backup.spans.record_progress(reply)
-            backup.progress_at = now
-            return True
-        is_temporary = reply is None or (isinstance(reply, Error) and reply.code == TryAgain.code)
-        if is_temporary and now < backup.progress_at + _STALLED_S:
-            return True
-        del self._backups[number]
-        self._left_out.add(number)
-        return False
+#: The kinds of requests that go to web servers.
+_FOR_SERVERS: Final = ("staged", "mirrored", "assembled", "kept", "unstaged", "committed", "backed")
 
 
 class BatchResult(Struct):
@@ -143,6 +98,7 @@ class PutBatch(BatchOperation):
 
     # A late Reserve is harmless, because it makes nothing visible by itself.
     places_at_once = True
+    _wants_ticket = False
 
     def __init__(
         self,
@@ -176,7 +132,10 @@ class PutBatch(BatchOperation):
         self._committed = False
         self._direct = direct and not self._span_sources
         self._assembles_directly = direct and sum(it.has_parts for it in self._span_sources) == len(items)
-        self._backups = SpanBackups()
+        self._spool = items[0].source if isinstance(items[0].source, SpoolSource) else None
+        self._offers_file = True
+        self._backups: dict[int, Target] = {}
+        self._left_out: set[int] = set()
         self._with_bytes = False
         """True if the in-flight request to commit the upload also carries the page data."""
         self._unacknowledged: dict[int, float] = {}
@@ -198,19 +157,15 @@ class PutBatch(BatchOperation):
         return super().late()
 
     @property
-    def names(self) -> Iterable[str]:
-        return (item.name for item in self._items)
+    def names(self) -> Collection[str]:
+        return [item.name for item in self._items]
 
     def place(self, now: float) -> list[Send]:
         self._committed = self._with_bytes = False
         self._seen = 0
         self._outbox = None
         self.release_links()
-        pages = [
-            PutPage(i.name, i.size, i.digest, i.condition, i.content_type, i.expires, i.packed_extra, i.lock)
-            for i in self._items
-        ]
-        left_s = min(DEADLINE_MAX_S, max(0.0, self.deadline - now))
+        pages, left_s = self._pages(), self._left_s(now)
         size_bytes = sum(item.size for item in self._items)
         direct = self._direct and all(item.source.rereadable for item in self._items)
         direct &= size_bytes <= _DIRECT_BYTES or self.directory.is_near
@@ -220,9 +175,22 @@ class PutBatch(BatchOperation):
         request = self._reserve = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX],
             direct or self._assembles_directly, self.directory.place, self._keep_s, origins,
-            any(each.has_parts for each in self._span_sources), self._spread,
+            any(each.has_parts for each in self._span_sources), self._spread, self._wants_ticket,
+            self._spool.servers if self._spool else [],
         )  # fmt: skip
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
+
+    def _pages(self) -> list[PutPage]:
+        return [
+            PutPage(
+                it.name, it.size, it.digest, it.condition, it.content_type, it.expires, it.packed_extra,
+                it.lock, it.is_forced,
+            )
+            for it in self._items
+        ]  # fmt: skip
+
+    def _left_s(self, now: float) -> float:
+        return min(DEADLINE_MAX_S, max(0.0, self.deadline - now))
 
     def resume(self, now: float) -> list[Send]:
         if self._abort_error is not None or self._outbox is None:
@@ -233,7 +201,13 @@ class PutBatch(BatchOperation):
     @property
     def waits_for_caller(self) -> bool:
         is_staging = self._share is not None and self._abort_error is None and self._pause_until is None
-        return is_staging and self._outbox is not None and self._outbox.is_starved
+        return is_staging and any(it.outbox.is_starved for it in self._targets())
+
+    def _targets(self) -> list[Target]:
+        """Return the servers that the batch is being delivered to, primary first."""
+        if self._primary is None or self._outbox is None or self._share is None:
+            return []
+        return [Target(self._primary, self._outbox, self._share), *self._backups.values()]
 
     def tick(self, now: float) -> list[Send]:
         has_waited = self.waits_for_caller
@@ -248,20 +222,23 @@ class PutBatch(BatchOperation):
         return min(super().wake_at(), self._keep_at)
 
     def _keep_staged(self, now: float) -> list[Send]:
-        """Return a Stage without data if one is due. It restarts the server's timeout for idle uploads."""
-        outbox, primary, is_due = self._outbox, self._primary, now >= self._keep_at
-        if outbox is None or primary is None or not (outbox.made and self.waits_for_caller):
+        """Return Stages without data if they are due. They restart the servers' timeouts for idle uploads."""
+        outbox, is_due = self._outbox, now >= self._keep_at
+        is_spooling = self._spool is not None and not self._committed and self._abort_error is None
+        if outbox is None or not (is_spooling or (outbox.made and self.waits_for_caller)):
             self._keep_at = inf
             return []
         # Rounded, so that one timer serves all of a gateway's uploads.
         self._keep_at = (now // _KEEP_EVERY_S + 1) * _KEEP_EVERY_S
-        if not is_due:
-            return []
-        request = Stage(self._batch, outbox.version, primary.incarnation, [])
-        return [Send(primary.number, request, ("kept", self._attempt, self._placement), _KEEP_EVERY_S, b"")]
+        sends = []
+        for server in [it.server for it in self._targets()] if is_due else ():
+            request = Stage(self._batch, outbox.version, server.incarnation, [])
+            tag = "kept", self._attempt, self._placement, server
+            sends.append(Send(server.number, request, tag, _KEEP_EVERY_S, b""))
+        return sends
 
     def is_balancer_request(self, kind: str) -> bool:
-        return kind not in ("staged", "assembled", "kept", "unstaged", "committed", "backed")
+        return kind not in _FOR_SERVERS
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
         if tag[0] == "reserved":
@@ -271,8 +248,14 @@ class PutBatch(BatchOperation):
             return []
         if tag[0] in ("committed", "backed"):
             self._unacknowledged.pop(tag[3], None)
+        is_spooling = self._spool is not None and not self._committed
+        if tag[0] == "kept" and is_spooling and tag[3] == self._primary and isinstance(message, Error):
+            # Beginning again at once keeps the claim on the quota, and lets the backups catch up.
+            return self._restage(message, now) if message.code == Stale.code else []
         if tag[0] in ("backed", "kept", "unstaged"):
             return []
+        if tag[0] == "mirrored":
+            return self._take_mirrored(tag, message, now)
         if tag[0] == "news":
             return self._take_progress(message, now)
         if tag[0] == "which primary":
@@ -291,10 +274,12 @@ class PutBatch(BatchOperation):
             return []
         if tag[0] == "news":
             return self._request_progress()
+        if tag[0] == "mirrored":
+            return self._take_mirrored(tag, None, now)
         if tag[0] == "staged" and tag[3] is not self._share:
             return []
         if tag[0] == "assembled":
-            if tag[3] in self._backups.servers:
+            if tag[3] != self._primary:
                 return self._take_assembled(self._outbox, tag[3], None, now)
             self._outbox.spans.is_asked = False
         sends = self._on_primary_timeout(self._outbox, tag, now)
@@ -302,7 +287,7 @@ class PutBatch(BatchOperation):
         return sends + self.await_() if self.directory.epoch > self._epoch else sends
 
     def hoped_until(self, tag: Any) -> float:
-        if tag[0] != "staged" or tag[3] is not self._share:
+        if tag[0] not in ("staged", "mirrored") or all(it.share is not tag[3] for it in self._targets()):
             return 0.0
         _, _, _, share, sent_at, _, _ = tag
         return float(share.line.silent_at(sent_at))
@@ -311,6 +296,8 @@ class PutBatch(BatchOperation):
         if self._share is not None:
             self._share.end()
             self._share = None
+        for backup in self._backups.values():
+            backup.share.end()
 
     def give_up(self, error: DwsError, now: float) -> list[Send]:
         # If no Commit was sent, fail at once, and send Abort and Unstage without waiting for replies.
@@ -318,7 +305,7 @@ class PutBatch(BatchOperation):
         return super().give_up(error, now) + cleanup
 
     def abort(self) -> list[Send]:
-        return super().abort() + self._unstage(*self._backups.servers)
+        return super().abort() + self._unstage(*(it.server for it in self._backups.values()))
 
     def _unstage(self, *backups: ServerRef) -> list[Send]:
         """Return requests that have the primary and `backups` discard the uploaded data now. Return none
@@ -364,41 +351,82 @@ class PutBatch(BatchOperation):
         self.directory.servers[message.primary.number] = message.primary
         self._tries = 0
         self._placement += 1
-        self._outbox = Outbox(self._items, set(message.skip), message.version)
         self.release_links()
-        self._share = Share(self.directory.upload_line(message.primary.number))
+        if (spool := self._spool) is not None and spool.server is None:
+            spool.server, spool.servers = message.spool, [message.spool]
+            spool.is_stored_there = message.spool == message.primary.number
+        primary = self._target(message.primary, message, now)
+        self._outbox, self._share, self._backups = primary.outbox, primary.share, {}
         self.directory.servers.update((backup.number, backup) for backup in message.backups)
-        if self._assembles_directly:
-            sources = {i: item.source for i, item in enumerate(self._items) if i not in message.skip}
-            self._backups.begin(message.backups, sources, now)
-        elif message.backups:
+        if self._assembles_directly or spool is not None:
+            able = [it for it in message.backups if it.number not in self._left_out]
+            self._backups = {it.number: self._target(it, message, now) for it in able}
+        elif message.backups or (message.copies == 1 and self._fits_commit()):
             return self._commit_direct(self._outbox, message.primary, message.backups, now)
         return self._stage_more(now)
 
+    def _target(self, server: ServerRef, reserved: Reserved, now: float) -> Target:
+        takes_file = self._offers_file and self._spool is not None and self._spool.server == server.number
+        outbox = Outbox(self._items, set(reserved.skip), reserved.version, takes_file)
+        return Target(server, outbox, Share(self.directory.upload_line(server.number)), now)
+
+    def begin_anew(self, now: float) -> list[Send]:
+        self._left_out.clear()
+        return super().begin_anew(now)
+
+    def _fits_commit(self) -> bool:
+        sizes, is_direct = [item.size for item in self._items], self._reserve and self._reserve.direct
+        return bool(is_direct) and min(sizes) >= 0 and sum(sizes) <= DIRECT_MAX_BYTES
+
     def _stage_more(self, now: float) -> list[Send]:
-        outbox, primary, share = self._outbox, self._primary, self._share
-        assert outbox is not None and primary is not None and share is not None
-        sends = []
-        made = outbox.made
+        primary, *backups = targets = self._targets()
+        if error := self._quota_error(self._spool.size_bytes if self._spool else primary.outbox.bytes_done):
+            return self.give_up(error, now)
+        made = primary.outbox.made
         try:
-            for serial, parts, data in outbox.next_messages(share):
-                request = Stage(self._batch, outbox.version, primary.incarnation, parts)
-                tag = "staged", self._attempt, self._placement, share, now, serial, len(data)
-                sends.append(Send(primary.number, request, tag, share.line.patience_s, data))
+            sends = self._stages(primary, "staged", now)
+            sends += [send for backup in backups for send in self._stages(backup, "mirrored", now)]
         except OSError as error:
             return self.give_up(DwsError(f"cannot read the upload's source: {error}"), now)
-        self._has_read |= outbox.made > made
-        assembling = [(server, spans) for server, spans in self._assemblers(outbox) if spans.parts]
-        for server, spans in assembling:
-            if not spans.is_asked:
-                spans.is_asked = True
-                sends.append(self._assemble(server, "assembled", outbox.version, spans.parts))
-        if assembling:
-            return sends
-        if outbox.all_sent and not self._committed:
+        self._has_read |= primary.outbox.made > made
+        assembling = [it for it in targets if it.outbox.spans.parts]
+        for it in assembling:
+            if not it.outbox.spans.is_asked:
+                it.outbox.spans.is_asked = True
+                sends.append(self._assemble(it, "assembled", it.outbox.spans.parts))
+        is_ready = primary.outbox.all_sent and all(it.outbox.all_acknowledged for it in backups)
+        if is_ready and not (assembling or self._committed):
             self._committed = True
             sends += self._commit(now)
         return sends
+
+    def _stages(self, target: Target, kind: str, now: float) -> list[Send]:
+        server, share, sends = target.server, target.share, []
+        for serial, parts, data in target.outbox.next_messages(share):
+            request = Stage(self._batch, target.outbox.version, server.incarnation, parts)
+            tag = kind, self._attempt, self._placement, share, now, serial, len(data)
+            sends.append(Send(server.number, request, tag, share.line.patience_s, data))
+        return sends
+
+    def _take_mirrored(self, tag: Any, message: Any, now: float) -> list[Send]:
+        """Handle a backup's reply to Stage, or its timeout (None)."""
+        _, _, _, share, sent_at, serial, size_bytes = tag
+        if (backup := next((it for it in self._backups.values() if it.share is share), None)) is None:
+            return []
+        if message is None:
+            share.line.reset()
+        else:
+            share.came(size_bytes, sent_at, now)
+        return self._after_backup(backup, backup.take_staged(serial, message, now), message, now)
+
+    def _after_backup(self, backup: Target, stays: bool, message: Any, now: float) -> list[Send]:
+        if stays and isinstance(message, Error):
+            return self.pause(now, message.retry_s or _RETRY_S)
+        if stays:
+            return self._stage_more(now)
+        backup.share.end()
+        self._left_out.add(self._backups.pop(backup.server.number).server.number)
+        return [self._unstage_on(backup.server), *self._stage_more(now)]
 
     def _take_staged(self, outbox: Outbox, tag: Any, message: Any, now: float) -> list[Send]:
         _, _, _, share, sent_at, serial, size_bytes = tag
@@ -416,42 +444,38 @@ class PutBatch(BatchOperation):
             if not outbox.acknowledged(serial, message.have):
                 self._committed = False
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
-            if (reserved := self._reserved) is not None and 0 <= reserved.room_bytes < outbox.bytes_done:
-                # Imported here, because nothing else in this package needs the configuration records.
-                from dws.tenancy.config import top_folder
-                from dws.tenancy.records import ROOT
-
-                bucket = top_folder(self._items[0].name) or ROOT
-                room = f"the bucket {bucket!r} has room for only {reserved.room_bytes:,} more bytes"
-                advice = reserved.quota_advice or "Remove files, or raise the quota with `dws bucket set`"
-                return self.give_up(Full(f"quota exceeded: {room}. {advice}", reason=ErrorReason.QUOTA), now)
         return self._stage_more(now)
 
-    def _assemble(self, server: ServerRef, kind: str, version: int, parts: list[AssemblePart]) -> Send:
-        request = Assemble(self._batch, version, server.incarnation, parts)
-        tag = kind, self._attempt, self._placement, server
-        return Send(server.number, request, tag, _ASSEMBLE_TIMEOUT_S)
+    def _quota_error(self, size_bytes: int) -> Full | None:
+        """Return an error if a stream of unknown size has outgrown its bucket's quota."""
+        if (reserved := self._reserved) is None or not 0 <= reserved.room_bytes < size_bytes:
+            return None
+        # Imported here, because nothing else in this package needs the configuration records.
+        from dws.tenancy.config import top_folder
+        from dws.tenancy.records import ROOT
+
+        bucket = top_folder(self._items[0].name) or ROOT
+        room = f"the bucket {bucket!r} has room for only {reserved.room_bytes:,} more bytes"
+        advice = reserved.quota_advice or "Remove files, or raise the quota with `dws bucket set`"
+        return Full(f"quota exceeded: {room}. {advice}", reason=ErrorReason.QUOTA)
+
+    def _assemble(self, target: Target, kind: str, parts: list[AssemblePart]) -> Send:
+        request = Assemble(self._batch, target.outbox.version, target.server.incarnation, parts)
+        tag = kind, self._attempt, self._placement, target.server
+        return Send(target.server.number, request, tag, _ASSEMBLE_TIMEOUT_S)
 
     def _take_assembled(self, outbox: Outbox, server: ServerRef, message: Any, now: float) -> list[Send]:
         """Handle a server's reply to Assemble, or a backup's timeout (None)."""
-        if server not in self._backups.servers:
-            sends = self._take_primary_assembled(outbox, message, now)
-        elif not self._backups.take(server.number, message, now):
-            sends = [self._unstage_on(server), *self._stage_more(now)]
-        elif isinstance(message, Error):
-            sends = self.pause(now, message.retry_s or _RETRY_S)
+        if (backup := self._backups.get(server.number)) is not None:
+            sends = self._after_backup(backup, backup.take_assembled(message, now), message, now)
         else:
-            sends = self._stage_more(now)
-        assemblers = self._assemblers(outbox)
-        if not isinstance(message, Error) and any(spans.parts for _, spans in assemblers):
+            sends = self._take_primary_assembled(outbox, message, now)
+        targets = self._targets()
+        if not isinstance(message, Error) and any(it.outbox.spans.parts for it in targets):
             # Repeat the last request of the servers that have finished, so that their data does not expire.
-            finished = [(other, spans.copied) for other, spans in assemblers if not spans.parts]
-            sends += [self._assemble(other, "kept", outbox.version, parts) for other, parts in finished]
+            finished = [it for it in targets if not it.outbox.spans.parts]
+            sends += [self._assemble(it, "kept", it.outbox.spans.copied) for it in finished]
         return sends
-
-    def _assemblers(self, outbox: Outbox) -> list[tuple[ServerRef, SpanOutbox]]:
-        assert self._primary is not None
-        return [(self._primary, outbox.spans), *self._backups.outboxes]
 
     def _take_primary_assembled(self, outbox: Outbox, message: Any, now: float) -> list[Send]:
         assert self._primary is not None
@@ -514,7 +538,8 @@ class PutBatch(BatchOperation):
         # The connection may have broken and lost all messages in flight.
         line = self.directory.upload_line(primary.number)
         line.reset()
-        self.release_links()
+        assert self._share is not None
+        self._share.end()
         self._share = Share(line)
         outbox.lost()
         self._committed = False
@@ -546,8 +571,8 @@ class PutBatch(BatchOperation):
         if not self.is_wanted():
             return self.cancelled_by_caller(now)
         pages = outbox.commit_pages()
-        sends = [self._commit_to(primary, "committed", outbox.version, pages)]
-        sends += [self._commit_to(each, "backed", outbox.version, pages) for each in self._backups.servers]
+        sends = [self._commit_to(primary, "committed", outbox, pages)]
+        sends += [self._commit_to(it.server, "backed", it.outbox, pages) for it in self._backups.values()]
         return sends + (self.await_() + self._request_progress() if with_await else [])
 
     def _commit_direct(
@@ -565,10 +590,10 @@ class PutBatch(BatchOperation):
         except OSError as error:
             return self.give_up(DwsError(f"cannot read the upload's source: {error}"), now)
         self._committed = self._with_bytes = True
-        self._unacknowledged = {server.number: now for server in (primary, *backups)}
+        self._unacknowledged = {server.number: now for server in (primary, *backups)} if backups else {}
         pages = outbox.commit_pages()
-        sends = [self._commit_to(primary, "committed", outbox.version, pages, data)]
-        sends += [self._commit_to(backup, "backed", outbox.version, pages, data) for backup in backups]
+        sends = [self._commit_to(primary, "committed", outbox, pages, data)]
+        sends += [self._commit_to(backup, "backed", outbox, pages, data) for backup in backups]
         return sends + self.await_() + self._request_progress()
 
     def _request_progress(self) -> list[Send]:
@@ -589,11 +614,12 @@ class PutBatch(BatchOperation):
         return self._request_progress()
 
     def _commit_to(
-        self, server: ServerRef, kind: str, version: int, pages: list[CommitPage], data: bytes | None = None
+        self, server: ServerRef, kind: str, outbox: Outbox, pages: list[CommitPage], data: bytes | None = None
     ) -> Send:
         self._may_be_decided = True
-        with_bytes = data is not None
-        request = Commit(self._batch, version, server.incarnation, pages, with_bytes, self._copies)
+        fields = self._batch, outbox.version, server.incarnation, pages, data is not None, self._copies
+        file = self._spool.file if self._spool and outbox.takes_file else None
+        request = CommitFile(*fields, file=file) if file else Commit(*fields)
         tag = (kind, self._attempt, self._placement, server.number)
         return Send(server.number, request, tag, _COMMIT_TIMEOUT_S, data)
 
@@ -604,6 +630,10 @@ class PutBatch(BatchOperation):
                 self._on_staged(outbox.size_bytes)
             return []
         code = message.code if isinstance(message, Error) else None
+        if outbox.takes_file and code in (BadRequest.code, NotHeld.code):
+            # A restart or an earlier attempt has removed the file's name, so send its content instead.
+            self._offers_file = False
+            return self._restage(Error(NotHeld.code, message.text), now)
         if code == TryAgain.code or (code == NotHeld.code and with_bytes):
             # Data that came with the Commit is now staged first. The server ignores bytes that it has.
             self._committed = False
@@ -674,7 +704,7 @@ class RemovePages(_CatalogWrite):
         self._with_config = with_config
 
     @property
-    def names(self) -> Iterable[str]:
+    def names(self) -> Collection[str]:
         return self._names
 
     def request(self, deadline_s: float) -> Remove:
@@ -697,8 +727,8 @@ class RevisePages(_CatalogWrite):
         self._bypass_governance = bypass_governance
 
     @property
-    def names(self) -> Iterable[str]:
-        return (step.name for step in self._steps)
+    def names(self) -> Collection[str]:
+        return [step.name for step in self._steps]
 
     def request(self, deadline_s: float) -> Revise:
         return Revise(

@@ -107,8 +107,8 @@ class Config(Struct, frozen=True, kw_only=True):
     # Writes
 
     direct_uploads: bool = False
-    """Let clients send an upload of up to 64 KiB to all of its servers, which is faster than a backup job for
-    each further copy. `dws host run` turns this on by default."""
+    """Let gateways send an upload to all of its servers, and other clients one of up to 64 KiB. That is
+    faster than a backup job for each further copy. `dws host run` turns this on by default."""
 
     stage_idle_s: float = 30.0
     """After this long without progress, an upload loses its data on the web server, and its quota claim."""

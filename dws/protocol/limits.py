@@ -79,6 +79,12 @@ REBUILD_EPOCH_STEP: Final = 1 << 20
 
 #: The maximum number of open uploads per web server.
 UPLOADS_MAX: Final = 1024
+#: How long the balancer accepts a ticket. A gateway uses one only in the first half of that time.
+TICKET_S: Final = 6.0
+#: The most reports of web servers that a gateway passes on in one request.
+RECEIPTS_MAX: Final = 16
+#: The files that gateways write for a web server are numbered from here, and the server's own ones below.
+SPOOL_NUMBER_MIN: Final = 1 << 62
 #: The maximum number of pages in one Visits report.
 VISITS_MAX_PAGES: Final = 1_000
 #: The maximum number of private prefixes.

@@ -43,10 +43,12 @@ from dws.protocol.limits import (
     PLACE_MAX,
     PRIVATE_MAX,
     PROXIES_MAX,
+    RECEIPTS_MAX,
     REFUSED_MAX,
     RESERVED_HOSTS_MAX,
     RESPONSE_BOUNDS_S,
     SERVERS_MAX,
+    SPOOL_NUMBER_MIN,
     TEXT_MAX,
     TIME_MAX,
     UPLOADS_MAX,
@@ -413,6 +415,7 @@ class PutPage(_Message):
     expires: End = 0  # 0: use `keep_s` of the Reserve
     packed_extra: Extra = b""  # if empty in a single-page batch, the value from the Commit is used
     lock: ObjectLock | None = None  # without a retention period, the bucket's default one applies
+    is_forced: bool = False  # the page gets a new version even if it is unchanged
 
 
 class Reserve(_Message, tag="reserve"):
@@ -434,6 +437,30 @@ class Reserve(_Message, tag="reserve"):
     origins: Origins = []
     completes_upload: bool = False  # the page replaces the parts of a multipart upload
     spread: bool = False  # one of several batches that should go to different servers
+    wants_ticket: bool = False  # the outcome may then have a ticket for the sender's next small batch
+    spool_on: Annotated[list[ServerNo], Meta(max_length=16)] = []  # the servers on a gateway's own host
+
+
+class Redeem(Reserve, tag="redeem"):
+    """A gateway's request to commit a batch that it has stored under a ticket. It is answered like an Await.
+
+    Attributes:
+        version: The version of the ticket.
+        receipts: The reports that web servers have sent along with their replies to the gateway's commits.
+        is_whole: True if each server of the ticket has acknowledged the batch.
+    """
+
+    version: Version = 0
+    receipts: Annotated[list["Stored"], Meta(max_length=RECEIPTS_MAX)] = []
+    is_whole: bool = True
+    patience_s: Seconds = 0.0
+
+
+class Ticket(_Message):
+    """A version and web servers for one small batch, which the balancer assigns before that batch exists."""
+
+    version: Version
+    servers: Annotated[list[ServerRef], Meta(min_length=1, max_length=16)]
 
 
 class Reserved(_Message, tag="reserved"):
@@ -449,6 +476,7 @@ class Reserved(_Message, tag="reserved"):
         kept_bytes: The size of the cluster's history, for a `full` error without `full_advice`.
         full_advice: What to tell the user if a web server has no space. Empty for a small upload.
         quota_advice: What to tell the user if the upload exceeds `room_bytes`.
+        spool: The server in `spool_on` on whose disk the gateway may write the upload, or 0 if none is fit.
     """
 
     epoch: Epoch
@@ -465,6 +493,7 @@ class Reserved(_Message, tag="reserved"):
     kept_bytes: Count = 0
     full_advice: Text = ""
     quota_advice: Text = ""
+    spool: Count = 0
 
     def __post_init__(self) -> None:
         self.full_advice, self.quota_advice = self.full_advice[:TEXT_MAX], self.quota_advice[:TEXT_MAX]
@@ -554,6 +583,7 @@ class Outcome(_Message, tag="outcome"):
         asked: A liveness challenge, or 0. The write commits only after the client echoes this number.
         copying: True while a healthy server is making another replica.
         jobs: The names of the source and the target of each backup job so far, for `dws trace`.
+        decision: As in a Pong, if the write has just become visible. Otherwise 0.
     """
 
     state: Text
@@ -566,6 +596,8 @@ class Outcome(_Message, tag="outcome"):
     asked: Count = 0
     copying: bool = False
     jobs: Annotated[list[tuple[Text, Text]], Meta(max_length=OUTCOME_JOBS_MAX)] = []
+    decision: Count = 0
+    ticket: Ticket | None = None
 
     def __post_init__(self) -> None:
         self.text = self.text[:TEXT_MAX]
@@ -1571,7 +1603,8 @@ class Commit(_Message, tag="commit"):
     """A request that a web server verify a batch's uploaded pages and store them durably in one transaction.
 
     With `with_bytes`, the data frame holds all pages, concatenated, so no earlier upload is needed. `copies`
-    is the requested replica count, which the server stores in case the balancer's metadata is lost.
+    is the requested replica count, which the server stores in case the balancer's metadata is lost. With
+    `wants_receipt`, the sender passes the server's report on to the balancer.
     """
 
     batch: Id
@@ -1580,10 +1613,26 @@ class Commit(_Message, tag="commit"):
     pages: Annotated[list[CommitPage], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
     with_bytes: bool = False
     copies: Annotated[int, Meta(ge=0, le=16)] = 0
+    wants_receipt: bool = False
+
+
+class SpoolFile(_Message):
+    """A page that a gateway has written to a web server's `staging/`, as the file named `number`."""
+
+    number: Annotated[int, Meta(ge=SPOOL_NUMBER_MIN)]
+    digest_list: bytes
+    checksums: bytes  # those of its blocks
+
+
+class CommitFile(Commit, tag="commit-file"):
+    """A gateway's Commit of one page that is already in a file. The server trusts the gateway's digests."""
+
+    file: SpoolFile | None = None
 
 
 class Committed(_Message, tag="committed"):
     number: Count
+    receipt: "Stored | None" = None
 
 
 class Unstage(_Message, tag="unstage"):
@@ -2087,7 +2136,7 @@ class FrontEndBeat(_Message, tag="front-end-beat"):
 ClientRequest = (
     Locate | Reserve | Await | Abort | Remove | List | Stat | Why | Status | NodeStats | Ping
     | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage | Revise | Versions | Erase
-    | ForgetFrontEnd | ClaimVersions | ReadSnapshot | ConfirmFolder
+    | ForgetFrontEnd | ClaimVersions | ReadSnapshot | ConfirmFolder | Redeem
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
@@ -2098,7 +2147,7 @@ ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed |
 ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply | Followed
 PageRequest = (
     Fetch | Read | Digests | Stage | Commit | Unstage | Sums | Manifest | Verify | Doubt | NodeStats | Visits
-    | Ping | Changes | Reach | Assemble | Wipe
+    | Ping | Changes | Reach | Assemble | Wipe | CommitFile
 )  # fmt: skip
 PageReply = (
     Fetched | ReadData | DigestList | Staged | Committed | Unstaged | SumsAre | ManifestPage | Verified

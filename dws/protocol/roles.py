@@ -17,6 +17,7 @@ from dws.protocol.messages import (
     Changes,
     ClaimVersions,
     Commit,
+    CommitFile,
     ConfirmFolder,
     Copy,
     CopyFailed,
@@ -43,6 +44,7 @@ from dws.protocol.messages import (
     ReadCatalog,
     ReadSnapshot,
     Rebalance,
+    Redeem,
     Relay,
     Relayed,
     Remove,
@@ -87,6 +89,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Follow: NODE, Beat: NODE,
     AppHello: NODE, AppBeat: NODE, FrontEndBeat: NODE, Relayed: NODE,
     Hold: NODE,  # a lease holder can delay writes
+    Redeem: NODE,  # it carries the reports of web servers
     # to an app
     AppTalk: NODE,
     # to both
@@ -95,7 +98,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Fetch: READ, Read: READ, Digests: READ, Doubt: READ,
     Stage: WRITE, Assemble: WRITE, Commit: WRITE, Unstage: WRITE,
     Sums: NODE, Manifest: NODE, Changes: NODE, Verify: NODE, Visits: NODE, Copy: NODE, Drop: NODE,
-    Reach: NODE, Wipe: NODE,
+    Reach: NODE, Wipe: NODE, CommitFile: NODE,
 }  # fmt: skip
 
 #: The message types that each role may send.

@@ -18,7 +18,6 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
-from dws.client.batching.coalescer import can_share
 from dws.client.batching.spreading import governs_others, parts_wanted
 from dws.client.download import Page, ReadPages
 from dws.client.operation import SimpleRequest
@@ -74,17 +73,18 @@ from dws.sdk.inputs.arguments import (
     checked_target,
     range_selector,
 )
+from dws.sdk.inputs.sources import HashedStream
 from dws.sdk.internals import Internals
 from dws.sdk.transfers import (
-    BatchWriter,
     ChunkReader,
     Extra,
     OnStored,
     Source,
     SpreadWriter,
     items_of,
-    put_deadline,
+    put_batch,
     put_in_parts,
+    sent_bytes,
     set_extra,
 )
 from dws.sdk.transport.dispatcher import Dispatcher
@@ -326,22 +326,17 @@ class ClientCalls(ClientState):
                     set_extra(item, extras[item.name])
                 if locks and item.name in locks:
                     item.lock = checked_lock(f"locks[{item.name!r}]", locks[item.name])
-            stored: BatchResult
             parts = 1 if atomic else await self._parts_for(pages, copies, timeout_s)
+            spool = first.spool if isinstance(first := next(iter(pages.values())), HashedStream) else None
             if parts > 1:
                 stored = await put_in_parts(runner, items, parts, copies, keep_s, timeout_s)
-                size_bytes = _sent_bytes(items, stored)
-            elif on_progress is None and runner.has_concurrent_calls() and can_share(items):
-                join = partial(runner.coalescer.put, is_wanted=guard)
-                deadline = put_deadline(items, timeout_s)
-                stored = await runner.run_coalesced(join, items, copies, keep_s, deadline, timeout_s)
-                size_bytes = _sent_bytes(items, stored)
+                size_bytes = sent_bytes(items, stored)
+            elif spool and (stored := await spool(items[0], guard)):
+                size_bytes = items[0].size
             else:
-                writer = BatchWriter(runner, items, copies, keep_s, timeout_s, on_progress)
-                operation = writer.operation
-                operation.is_wanted = guard or operation.is_wanted
-                await writer.run()
-                stored, size_bytes = operation.result, writer.progress.bytes_done
+                stored, size_bytes = await put_batch(
+                    runner, items, copies, keep_s, timeout_s, guard, on_progress
+                )
         return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
 
     async def _parts_for(self, names: Iterable[str], copies: int, timeout_s: float) -> int:
@@ -684,11 +679,6 @@ async def _read_range(reader: ChunkReader, select: SelectRange) -> bytes:
         chunks.append(chunk)
     skipped = start % CHUNK_BYTES
     return b"".join(chunks)[skipped : skipped + end - start]
-
-
-def _sent_bytes(items: list[PutItem], stored: BatchResult) -> int:
-    skipped = set(stored.skipped)
-    return sum([item.size for item in items if item.name not in skipped])
 
 
 def upload_batches(

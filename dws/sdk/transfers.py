@@ -17,9 +17,10 @@ from typing import Any, BinaryIO, Final
 
 from blake3 import blake3
 
+from dws.client.batching.coalescer import can_share
 from dws.client.batching.spreading import split
 from dws.client.download import Page
-from dws.client.outbox import PutItem
+from dws.client.outbox import PutItem, SpoolSource
 from dws.client.page_stream import SelectRange, StreamPage
 from dws.client.results import OnProgress, Progress
 from dws.client.spans import SpanSource
@@ -301,6 +302,26 @@ class SpreadWriter:
         return not self._writers
 
 
+async def put_batch(
+    runner: Dispatcher, items: list[PutItem], copies: int, keep_s: float, timeout_s: float,
+    is_wanted: Callable[[], bool] | None, on_progress: OnProgress = None,
+) -> tuple[BatchResult, int]:  # fmt: skip
+    """Store pages atomically, if possible with those of other calls. Return the result and the bytes sent."""
+    if on_progress is None and runner.has_concurrent_calls() and can_share(items):
+        join, deadline = partial(runner.coalescer.put, is_wanted=is_wanted), put_deadline(items, timeout_s)
+        stored: BatchResult = await runner.run_coalesced(join, items, copies, keep_s, deadline, timeout_s)
+        return stored, sent_bytes(items, stored)
+    writer = BatchWriter(runner, items, copies, keep_s, timeout_s, on_progress)
+    writer.operation.is_wanted = is_wanted or writer.operation.is_wanted
+    await writer.run()
+    return writer.operation.result, writer.progress.bytes_done
+
+
+def sent_bytes(items: list[PutItem], stored: BatchResult) -> int:
+    skipped = set(stored.skipped)
+    return sum([item.size for item in items if item.name not in skipped])
+
+
 async def put_in_parts(
     runner: Dispatcher, items: list[PutItem], parts: int, copies: int, keep_s: float, timeout_s: float
 ) -> BatchResult:
@@ -323,7 +344,8 @@ async def put_in_parts(
 def put_deadline(items: list[PutItem], timeout_s: float) -> float:
     limit_s = timeout_s + sum([item.size for item in items if item.size > 0]) / SLOW_BYTES_S
     # The speed of a stream depends on its sender.
-    return time.monotonic() + (limit_s if items[0].source.rereadable else max(limit_s, DEADLINE_MAX_S))
+    is_stream = not items[0].source.rereadable or isinstance(items[0].source, SpoolSource)
+    return time.monotonic() + (max(limit_s, DEADLINE_MAX_S) if is_stream else limit_s)
 
 
 async def items_of(

@@ -289,6 +289,10 @@ class Oracle(SimObserver):
             require(key not in world.contents, "version-reused", f"{key} was committed twice")
             text = f"{key} was committed after the balancer had told a web server to delete it"
             require(key not in self._dropped, "drop-open", text)
+            # A rebuild of the catalog takes the highest version for the current one.
+            earlier = self._states_during(call)[0].get(record.name, 0) if world.remembers else 0
+            text = f"{key} replaced the higher version {earlier}, which was current before its put began"
+            require(record.version >= earlier, "version-reused", text)
         for name in call.pages.keys() - {record.name for record in decision.puts}:
             same = world.contents.get((name, truth.get(name, 0))) == call.pages[name]
             text = f"a put skipped {name} as unchanged, but the stored content differed at commit"

@@ -9,17 +9,31 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.client.batching.caller import Caller
+from dws.client.batching.ticketed_put import TicketedPut
 from dws.client.download import ReadPages
 from dws.client.operation import Operation
 from dws.client.operation import SimpleRequest as Request
-from dws.client.outbox import PutItem
+from dws.client.outbox import PutItem, SpoolSource
 from dws.client.page_stream import StreamPage
 from dws.client.spans import SpanSource
-from dws.client.upload import PutBatch, RemovePages
+from dws.client.upload import RemovePages
 from dws.errors import Conflict, NotFound, OutcomeUnknown
-from dws.protocol.limits import KIB, MIB
-from dws.protocol.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Span, Stat, Status
+from dws.protocol.limits import INLINE_MAX_BYTES, KIB, MIB, SPOOL_NUMBER_MIN
+from dws.protocol.messages import (
+    ABSENT,
+    ANY,
+    Drain,
+    Forget,
+    List,
+    Rebalance,
+    Resume,
+    Span,
+    SpoolFile,
+    Stat,
+    Status,
+)
 from dws.protocol.names import MULTIPART_PARTS
+from dws.protocol.page_hash import PageHash
 from dws.sim.cluster import Cluster
 from dws.sim.environment.observer import (
     ASK,
@@ -49,11 +63,15 @@ _SIZE_WEIGHTS: Final = (4, 8, 1)
 _LARGE_SIZES: Final = (MIB, MIB + 1, 3 * MIB - 1)
 _STAT_NAMES: Final = 100
 _ASK_S: Final = 5.0
+#: The longest time until a spooled upload has arrived.
+_ARRIVAL_S: Final = 2.5
 #: The maximum time between two reads at a lease holder.
 _VISIT_S: Final = 0.15
 _VISITOR_WAITS_S: Final = 0.9
 #: There are few distinct contents, so that pages are often put again unchanged.
 _CONTENTS: Final = 3
+#: The fraction of a gateway's shared writes of one page that are removals.
+_REMOVALS_SHARE: Final = 0.3
 #: For callers that share a client: the fraction of puts, the fraction cancelled, and the cancellation delays.
 _PUTS_SHARE: Final = 0.4
 _CANCEL_SHARE: Final = 0.15
@@ -78,6 +96,19 @@ class SimulatedSource:
         return self.data[offset : offset + length]
 
 
+class SimulatedSpool(SpoolSource):
+    """A gateway's file for an upload. The content arrives in two halves."""
+
+    def __init__(self, data: bytes, servers: list[int]) -> None:
+        super().__init__(servers)
+        self.data = data
+
+    def read(self, offset: int, length: int) -> bytes:
+        if self.file is None and offset + length > len(self.data) // 2:
+            raise BlockingIOError
+        return self.data[offset : offset + length]
+
+
 class Workload:
     def __init__(self, world: Cluster) -> None:
         self._world = world
@@ -85,6 +116,7 @@ class Workload:
         self._rng_visits = Random(f"visits {world.seed}")
         self._rng_callers = Random(f"callers' work {world.seed}")
         self._rng_spans = Random(f"spans {world.seed}")
+        self._rng_gateways = Random(f"gateways' writes {world.seed}")
         self._call_of: dict[Caller, ClientCall] = {}
         self.names = [f"/page-{number}" for number in range(world.options.pages)]
         if world.options.spans:
@@ -124,10 +156,7 @@ class Workload:
         if decision.batch in self.calls:
             return [(decision, self.calls[decision.batch])]
         calls = [self._call_of[caller] for caller in self._world.program.batches.get(decision.batch, ())]
-        return [
-            (replace(decision, puts=[each for each in decision.puts if each.name in call.pages]), call)
-            for call in calls
-        ]
+        return [(_part_of(decision, call), call) for call in calls]
 
     def stop(self) -> None:
         """Stop starting new calls. Running calls continue."""
@@ -247,9 +276,31 @@ class Workload:
         deadline = self._world.clock.now + self._deadline_s()
         watch = rng.choice([None, lambda stored, expected: None])
         new_id = partial(self.new_id, call)
-        return PutBatch(
-            client.directory, deadline, new_id, items, call.copies, on_stored=watch, direct=rng.random() < 0.5
-        )
+        put = partial(
+            TicketedPut, client.directory, deadline, new_id, items, call.copies, on_stored=watch,
+            direct=rng.random() < 0.5,
+        )  # fmt: skip
+        if not client.directory.is_node or isinstance(items[0].source, SpanSource):
+            return put()
+        for item in items:
+            item.is_forced = not isinstance(item.source, SpanSource)
+        data = call.pages[items[0].name]
+        if len(items) > 1 or len(data) <= INLINE_MAX_BYTES:
+            return put()
+        server = self._rng_gateways.randint(1, len(self._world.servers))
+        items[0].source, items[0].size, items[0].digest = SimulatedSpool(data, [server]), len(data), b""
+        operation, arrival_s = put(direct=False), self._rng_gateways.random() * _ARRIVAL_S
+        client.host.after(arrival_s, self._arrived, client, operation, items[0])
+        return operation
+
+    def _arrived(self, client: ClientNode, operation: Operation, item: PutItem) -> None:
+        """Complete a spool, and give its file a name, which a restart of the web server removes."""
+        number, digests = SPOOL_NUMBER_MIN + self._rng_gateways.getrandbits(32), PageHash()
+        digests.update(item.source.data)
+        item.digest, item.source.file = digests.digest(), SpoolFile(number, digests.digest_list(), b"")
+        for server in self._world.servers:
+            server.disk.spools[number] = item.source.data
+        client.nudge(operation)
 
     def _make_of_spans(self, item: PutItem, call: ClientCall) -> None:
         """Change a simulated put so that its content is copied from random byte ranges of stored pages. Other
@@ -311,17 +362,24 @@ class Workload:
             return
         rng, program, now = self._rng_callers, self._world.program, self._world.now
         kind = PUT if rng.random() < _PUTS_SHARE else GET
-        call = self._new(program, kind, rng.sample(self.names, rng.choice([1, 1, 2])))
+        names, is_gateway = rng.sample(self.names, rng.choice([1, 1, 2])), program.directory.is_node
+        if is_gateway and kind == PUT and len(names) == 1 and self._rng_gateways.random() < _REMOVALS_SHARE:
+            kind = REMOVE
+        call = self._new(program, kind, names)
         on_done = partial(self._done, program, call, then=self._think)
         timeout_s = rng.choice([rng.uniform(0, 2), rng.uniform(1, 10)])
         if kind == GET:
             caller = program.gathering.get(call.names, timeout_s, now, on_done)
+        elif kind == REMOVE:
+            caller = program.gathering.remove(names[0], timeout_s, now, on_done)
+            self._call_of[caller] = call
         else:
             call.copies = self._world.options.copies
             items = []
             for name in call.names:
                 data = call.pages[name] = bytes([rng.randint(1, _CONTENTS)]) * rng.choice([5, 100, 9 * KIB])
-                items.append(PutItem(name, SimulatedSource(data), len(data), blake3(data).digest()))
+                digest = blake3(data).digest()
+                items.append(PutItem(name, SimulatedSource(data), len(data), digest, is_forced=is_gateway))
             caller = program.gathering.put(items, call.copies, 0.0, now + timeout_s, timeout_s, now, on_done)
             self._call_of[caller] = call
         self.open[call] = program
@@ -351,3 +409,8 @@ class Workload:
             calls.append(call)
             self._run(client, call, StreamPage(client.directory, now, 5, name))
         return calls
+
+
+def _part_of(decision: Decision, call: ClientCall) -> Decision:
+    puts = [record for record in decision.puts if record.name in call.pages]
+    return replace(decision, puts=puts, removes=[name for name in decision.removes if name in call.names])

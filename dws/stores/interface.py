@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.protocol.messages import Change, Dropped, Horizon, Record, Revision, Span, Wiped
+from dws.protocol.messages import Change, Dropped, Horizon, Record, Revision, Span, SpoolFile, Wiped
 
 
 class Identity(Struct, frozen=True):
@@ -28,13 +28,17 @@ class Identity(Struct, frozen=True):
     buckets_stamp: bytes = b""  # as in Welcome
 
 
-class Blob(Struct):
-    """A page to store: its metadata, and its content either in memory or in a temporary upload file."""
+class Blob(Struct, omit_defaults=True):
+    """A page to store: its metadata, and its content either in memory or in a temporary upload file.
+
+    With `spool`, that gateway's file first becomes the temporary upload file.
+    """
 
     record: Record
     data: bytes | memoryview | None = None
     staged: int = 0
     digest_list: bytes = b""
+    spool: SpoolFile | None = None
 
 
 # -- page store operations, executed by the writer thread --------------------------------

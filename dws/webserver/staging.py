@@ -9,7 +9,7 @@ acknowledged after its batch is durable. A failed write aborts the upload, becau
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from blake3 import blake3
 from msgspec import Struct
@@ -29,17 +29,21 @@ from dws.protocol.limits import (
 from dws.protocol.messages import (
     Assemble,
     Commit,
+    CommitFile,
     CommitPage,
     Committed,
     Error,
     Record,
+    SpoolFile,
     Stage,
     Staged,
     StagePart,
+    Stored,
     Unstage,
     Unstaged,
 )
 from dws.protocol.names import check_name, epoch_of, is_content_type
+from dws.protocol.page_hash import PageHash
 from dws.stores.interface import Blob, OpResult, PageStore, StoreBatch, WriteStaged
 from dws.webserver.effects import Write, discard
 from dws.webserver.linking import Linking
@@ -53,41 +57,17 @@ class _Page(Struct):
     have: int = 0
     data: bytes = b""  # the whole page so far, or empty once it is in a file
     handle: int = 0
-    whole: Any = None  # running BLAKE3 of the whole page, once it is in a file
+    hash: PageHash | None = None  # of the data that was written to the file
     digest: bytes = b""
-    chunks: list[bytes] = []
-    open_chunk: Any = None  # running BLAKE3 of the incomplete chunk, which has `open_bytes` so far
-    open_bytes: int = 0
+    known_list: bytes = b""  # the digests of the chunks, if the file came with them
+    spool: SpoolFile | None = None
 
     def needs_file(self, part: StagePart) -> bool:
         """Return True if, with this uploaded part, the page is too large for memory and needs a file."""
         return self.handle > 0 or part.offset + part.length > INLINE_MAX_BYTES
 
-    def hash(self, data: bytes | memoryview, digest: bytes = b"") -> None:
-        """Add uploaded `data`, which must not cross a chunk boundary, to the page's and the chunk's hash."""
-        self.whole = self.whole or blake3()
-        self.whole.update(data)
-        if len(data) == CHUNK_BYTES:
-            self.chunks.append(digest or blake3(data).digest())
-            return
-        if self.chunks:
-            self.open_chunk = self.open_chunk or blake3()
-            self.open_chunk.update(data)
-        else:
-            self.open_chunk = self.whole  # so a page of one chunk is hashed only once
-        self.open_bytes += len(data)
-        if self.open_bytes == CHUNK_BYTES:
-            self.open_bytes = 0
-            self.chunks.append(self.open_chunk.digest())
-            self.open_chunk = None
-
     def digest_so_far(self) -> bytes:
-        return self.digest or (self.whole or blake3(self.data)).digest()
-
-    @property
-    def digest_list(self) -> bytes:
-        last = [self.open_chunk.digest()] if self.open_chunk is not None else []
-        return b"".join([*self.chunks, *last])
+        return self.digest or (self.hash or blake3(self.data)).digest()
 
 
 class Upload(Struct):
@@ -140,7 +120,7 @@ class Staging:
         upload.touched = now
         return (request.parts[-1].page, page.have, writes) if request.parts else (0, 0, [])
 
-    def _upload(self, peer: bytes, request: Stage | Assemble, now: float) -> Upload:
+    def _upload(self, peer: bytes, request: Stage | Assemble | Commit, now: float) -> Upload:
         upload = self._uploads.get(request.batch)
         if upload is not None and upload.version != request.version:
             raise BadRequest("this batch id is already in use by an upload with a different version")
@@ -171,21 +151,29 @@ class Staging:
         if batch not in self._uploads or self.have(batch, page):
             raise NotHeld("the upload ended or got other data while a page was being hard-linked into it")
         size, digest = link.origin.size, link.origin.digest
-        staged = _Page(size, handle=link.handle, digest=digest, chunks=[link.digest_list])
+        staged = _Page(size, handle=link.handle, digest=digest, known_list=link.digest_list)
         self._uploads[batch].pages[page] = staged
+
+    def take_file(self, peer: bytes, request: Commit, file: SpoolFile, now: float) -> None:
+        """Fill the page of a commit with a gateway's file, unless it has data. Raises like `open`."""
+        upload, item = self._upload(peer, request, now), request.pages[0]
+        if not self.have(request.batch, item.page):
+            page = _Page(item.size, handle=self.new_handle(), digest=item.digest, known_list=file.digest_list)
+            page.spool, upload.pages[item.page] = file, page
 
     def _take(self, page: _Page, part: StagePart, data: memoryview, digest: bytes) -> list[WriteStaged]:
         if part.offset != page.have:
             return []
         writes: list[WriteStaged] = []
         if page.needs_file(part):
+            page.hash = page.hash or PageHash()
             if not page.handle:
                 page.handle = self.new_handle()
                 if page.data:
-                    page.hash(page.data)
+                    page.hash.update(page.data)
                     writes.append(WriteStaged(page.handle, 0, memoryview(page.data)))
                     page.data = b""
-            page.hash(data, digest)
+            page.hash.update(data, digest)
             writes.append(WriteStaged(page.handle, part.offset, data))
         else:
             page.data += bytes(data)
@@ -228,13 +216,15 @@ class Staging:
         page.digest = page.digest_so_far()
         if page.digest != item.digest:
             raise IntegrityError(f"{item.name}: digest mismatch: the uploaded data has {page.digest.hex()}")
-        joined = page.digest_list if item.size > CHUNK_BYTES else b""
+        joined = b""
+        if item.size > CHUNK_BYTES:
+            joined = page.hash.digest_list() if page.hash else page.known_list
         record = Record(
             item.name, upload.version, upload.batch, item.size, page.digest,
             blake3(joined).digest() if joined else b"", item.content_type, item.modified, RECORD_FORMAT,
             copies, packed_extra=item.packed_extra,
         )  # fmt: skip
-        return Blob(record, None if page.handle else page.data, page.handle, joined)
+        return Blob(record, None if page.handle else page.data, page.handle, joined, page.spool)
 
     def end(self, batch: bytes) -> list[int]:
         """Forget an upload and return the ids of its temporary files. The caller deletes uncommitted ones."""
@@ -320,6 +310,7 @@ class BatchCommit(Purpose, frozen=True):
     """The I/O label for committing an uploaded batch of pages to the store."""
 
     batch: bytes
+    carrier: bytes = b""  # the peer that passes the report of this commit on to the balancer, if any
 
 
 class Uploads:
@@ -368,6 +359,8 @@ class Uploads:
                 return [Answer(token, Committed(self._store.number))]
             if request.with_bytes:
                 self.staging.stage(peer, _stage_of(request), data, now)
+            elif isinstance(request, CommitFile) and request.file is not None:
+                self.staging.take_file(peer, request, request.file, now)
             blobs = self.staging.blobs(request)
         except DwsError as error:
             effects: Effects = [Answer(token, error_reply(error.code, str(error)))]
@@ -375,7 +368,7 @@ class Uploads:
         self._committing[request.batch] = [token]
         op = StoreBatch(blobs, request.incarnation, epoch_of(request.version))
         cost = sum(len(blob.data) for blob in blobs if blob.data is not None)
-        return [Write("upload", op, BatchCommit(request.batch), cost)]
+        return [Write("upload", op, BatchCommit(request.batch, peer if request.wants_receipt else b""), cost)]
 
     def unstage(self, token: int, request: Unstage) -> Effects:
         return [Answer(token, Unstaged()), *self._end(request.batch)]
@@ -402,7 +395,10 @@ class Uploads:
     def committed(self, commit: BatchCommit, result: OpResult) -> Effects:
         error = error_reply(result.code, result.text) if result.code else None
         tokens = self._committing.pop(commit.batch)
-        answers: Effects = [Answer(token, error or Committed(self._store.number)) for token in tokens]
+        reply = Committed(self._store.number)
+        if commit.carrier and result.change is not None:
+            reply.receipt = Stored(self._store.identity.incarnation, [result.change])
+        answers: Effects = [Answer(token, error or reply) for token in tokens]
         if result.code == TryAgain.code:
             # The commit never reached the disk, so keep the staged data for the retry.
             return answers

@@ -7,7 +7,8 @@ to avoid event and effect objects.
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, assert_never
+from math import inf
+from typing import Any, Final, assert_never
 
 from dws.errors import NotHeld, OverBound, Stale
 from dws.protocol.config import Config
@@ -90,6 +91,9 @@ from dws.webserver.staging import BatchCommit, PartWrite, Uploads
 from dws.webserver.suspect_pages import OtherCopy, PageSetAside, QuarantinePasses, TakingBack
 from patterns.jobs import Gate
 
+#: While one gateway carries all changes to the balancer, the server itself reports them only after this time.
+_CARRIED_S: Final = 0.1
+
 
 class PagesDrop(Purpose, frozen=True):
     """The I/O label for deleting replicas that the balancer no longer needs."""
@@ -147,6 +151,7 @@ class WebServer:
             lambda name, version: self._integrity.doubt([(name, version)], "copying it read corrupt data"),
         )  # fmt: skip
         self._beat_at = now
+        self._carrier, self._report_at = b"", inf
         self._sums_digest = (-1, 0)
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
             PeerAsked: self._peer_asked,
@@ -171,9 +176,8 @@ class WebServer:
         return effects + self._registration.push_changes(now)
 
     def wake_at(self) -> float:
-        return min(
-            self._beat_at, self._registration.wake_at(), self._integrity.wake_at(), self._assemblies.wake_at()
-        )
+        parts_at = min(self._registration.wake_at(), self._integrity.wake_at(), self._assemblies.wake_at())
+        return min(self._beat_at, self._report_at, parts_at)
 
     @property
     def epoch(self) -> int:
@@ -363,7 +367,11 @@ class WebServer:
 
     def _written(self, event: Written, now: float) -> Effects:
         tag, result = event.tag, event.result
-        self._registration.changed()
+        if isinstance(tag, BatchCommit) and tag.carrier and self._carrier in (b"", tag.carrier):
+            self._carrier, self._report_at = tag.carrier, min(self._report_at, now + _CARRIED_S)
+        else:
+            # The balancer applies changes in order, so it would drop a receipt that overtakes another change.
+            self._report_changes()
         match tag:
             case PartWrite():
                 return self._uploads.written(tag, result)
@@ -399,6 +407,10 @@ class WebServer:
                 return []
         assert_never(tag)
 
+    def _report_changes(self) -> None:
+        self._carrier, self._report_at = b"", inf
+        self._registration.changed()
+
     def _count_refused(self, what: str, result: OpResult) -> None:
         if result.code:
             self.counters[f"{what}: {result.code}"] += 1
@@ -418,6 +430,7 @@ class WebServer:
         reply = event.message if isinstance(event, ReportAnswered) else None
         match event.tag:
             case Greeting() | ChangesReport():
+                self._report_changes()  # the reply may acknowledge changes that a gateway has carried
                 return self._registration.answered(event.tag, event.balancer, reply, now)
             case SourcesLookup():
                 return self._assemblies.located(event.tag, reply, now)
@@ -442,6 +455,8 @@ class WebServer:
     # -- time ------------------------------------------------------------------------------
 
     def _tick(self, event: Tick, now: float) -> Effects:
+        if now >= self._report_at:
+            self._report_changes()
         effects = self._registration.poll(now)
         if now >= self._beat_at:
             self._beat_at = max(self._beat_at + self._beat_s, now)

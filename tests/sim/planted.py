@@ -55,6 +55,20 @@ PLANTED = {
         old="if self._placement.has_enough(batch, holders, now):",
         new="if holders or not batch.pages:",
     ),
+    "version-reused/ticket": Planted(
+        description="A ticket is accepted although its page has been written since it was issued.",
+        module="dws/balancer/requests/batches.py",
+        old=" or self._decisions.decided_since(batch.pages, ticket.decision):",
+        new=":",
+        options={"callers": 4, "think_s": 0.1, "faults": (), "large": 0.0, "history": False},
+    ),
+    "acknowledged/removal": Planted(
+        description="A shared removal leaves out the page of its last caller.",
+        module="dws/client/batching/coalescer.py",
+        old="{item.name: ANY for item in items})",
+        new="{item.name: ANY for item in items[:-1] or items})",
+        options={"callers": 8, "think_s": 0.1, "faults": (), "large": 0.0, "history": False},
+    ),
     "one-leader": Planted(
         description="A challenge does not stop the leader from renewing its lease by reading.",
         module="dws/balancer/ha/election.py",

@@ -49,7 +49,7 @@ def filled(page: str) -> str:
 
 
 def _fields(kind: type[msgspec.Struct], known: Collection[str]) -> str:
-    body = _CLASSES[kind.__name__].body
+    body = [node for it in kind.__mro__ if it.__name__ in _CLASSES for node in _CLASSES[it.__name__].body]
     types = {ast.unparse(node.target): node.annotation for node in body if isinstance(node, ast.AnnAssign)}
     fields = msgspec.structs.fields(kind)
     return ", ".join(f"`{f.name}` {_type(types[f.name], known)}{_default(f)}" for f in fields) or "no fields"

@@ -17,6 +17,8 @@ Done = Callable[[int, float], Effects]
 #: The maximum number of recently changed page names kept for open batches. Beyond it the oldest are dropped,
 #: and the clients of batches that are equally old must confirm that they are still waiting.
 NAMES_MAX: Final = 100_000
+#: This many changes and names are always kept, for writes that cite a change from shortly before they began.
+RECENT_NAMES: Final = 4_000
 _NO_CONDITIONS: Final[Mapping[str, int]] = {}
 
 
@@ -91,9 +93,10 @@ class CommitQueue:
         return any(name in last and last[name][0] > since for name in names)
 
     def forget(self, until: int) -> None:
-        """Forget which pages were written by changes up to `until`, and by later ones beyond NAMES_MAX names.
-        """
-        while self._remembered and (self._remembered[0][0] <= until or self._names > NAMES_MAX):
+        """Forget the pages of changes up to `until`, except recent ones, and of any beyond NAMES_MAX."""
+        while self._names > NAMES_MAX or (
+            len(self._remembered) + self._names > RECENT_NAMES and self._remembered[0][0] <= until
+        ):
             self._forgotten, names = self._remembered.popleft()
             self._names -= len(names)
             for name in names:

@@ -74,6 +74,7 @@ class Batch(Struct):
     origins: list[tuple[str, int]] = []  # copied from the Reserve request
     completes_upload: bool = False  # likewise
     spread: bool = False  # likewise
+    wants_ticket: bool = False  # likewise
     growth: Counter[str] = field(default_factory=Counter)  # top-level folder → bytes claimed of its quota
     is_committing: bool = False  # True once `growth` counts as committed
     refusal: Error | None = None  # waits for the client's next poll

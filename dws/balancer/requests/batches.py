@@ -12,6 +12,10 @@ confirmation.
 An upload without a sign of life for `stage_idle_s` is idle: it claims no quota and delays no drain. It can
 still continue, because its client may only be waiting for the first bytes of a stream.
 
+A gateway's small batch is stored before the balancer hears of it, under a *ticket* from an earlier outcome.
+The ticket is refused if one of the pages has changed since it was issued. A delayed request therefore
+overwrites nothing, and a page's versions rise as if the version had been assigned when the write began.
+
 A put sets or clears the expiry time of all its pages, including unchanged pages, which keep their version.
 """
 
@@ -21,6 +25,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.exposure import guarded_prefix, may_protect
@@ -43,7 +48,7 @@ from dws.balancer.requests.batch import (
 )
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.history_limit import HistoryLimit
-from dws.balancer.requests.placement import Placement
+from dws.balancer.requests.placement import DIRECT_S, Placement
 from dws.balancer.requests.quotas import Quotas
 from dws.balancer.requests.space_use import full_advice
 from dws.balancer.requests.state_guard import StateGuard
@@ -52,7 +57,7 @@ from dws.errors import Conflict, NeverStored, Stale, TryAgain
 from dws.protocol.config import Config
 from dws.protocol.control import is_control_record
 from dws.protocol.effects import Answer, Effect, Effects, Log
-from dws.protocol.limits import BATCH_MAX_PAGES, LEVEL
+from dws.protocol.limits import BATCH_MAX_PAGES, LEVEL, TICKET_S
 from dws.protocol.messages import (
     ANY,
     Abort,
@@ -62,10 +67,12 @@ from dws.protocol.messages import (
     Error,
     Outcome,
     Record,
+    Redeem,
     Remove,
     Reserve,
     Reserved,
     Revise,
+    Ticket,
 )
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
@@ -83,6 +90,17 @@ _CONFIRMATIONS_MAX: Final = 8
 _PRIORITY_S: Final = 1.0
 #: (copies seen, timeout) for a request that waits for the final outcome, however long the write takes.
 _UNTIL_FINAL: Final = (1 << 30, inf)
+#: While this many tickets are unused, no more are issued.
+_TICKETS_MAX: Final = 1_024
+
+
+class _Issued(Struct):
+    """An unused ticket. `reports` has the records of its version that servers have reported so far."""
+
+    targets: list[int]
+    decision: int
+    until: float
+    reports: list[tuple[int, Record]] = []
 
 
 class Batches:
@@ -126,7 +144,8 @@ class Batches:
         # page → record in the latest pending change of its expiry time
         self._renewing: dict[str, Record] = {}
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
-        self._failed_versions: set[int] = set()  # of the outcomes in `_refused`
+        self._failed_versions: OrderedDict[int, None] = OrderedDict()
+        self._tickets: dict[int, _Issued] = {}  # by version
         self._effects: Effects = []
         self.needs_new_version: Callable[[str], bool] = lambda name: False
 
@@ -134,14 +153,66 @@ class Batches:
         return self._collect(Answer(token, self._reserve(request, is_from_admin, now)))
 
     def _reserve(self, request: Reserve, is_from_admin: bool, now: float) -> Reserved | Error:
-        batch = self._batches.get(request.batch)
-        if batch is not None:
-            return self._reserve_again(batch, request, now)
+        if (known := self._batches.get(request.batch)) is not None:
+            return self._reserve_again(known, request, now)
         ended = self._ended(request.batch)
         if ended is not None:
             return self._reserve_ended(request, ended)
-        error = self._validate(request)
-        if error is not None:
+        batch = self._admit(request, is_from_admin, self._versions.next, now)
+        if isinstance(batch, Error):
+            return batch
+        if batch.pages:
+            targets = self._placement.place(batch, set(request.avoid), now)
+            if isinstance(targets, Error):
+                return self._placement.refuse(batch, targets, now)
+            if request.place:
+                targets = self._placement.nearest_first(targets, request.place, request.avoid)
+            batch.targets = sorted(targets, key=lambda number: number not in request.spool_on)
+        self._open(batch, now)
+        self._review(batch, now)
+        return self._reserved(batch, request, now)
+
+    def redeem(self, token: int, request: Redeem, now: float) -> Effects:
+        """Open a batch with the version and servers of its ticket, and let the client wait for the outcome.
+
+        After any refusal the outcome is `never`. The client then reserves a batch, and so learns the reason.
+        """
+        ticket = self._tickets.pop(request.version, None)
+        if ticket is not None and not self._open_with(ticket, request, now):
+            self._note_failure(request.version)
+        return self.await_(token, Await(request.batch, _UNTIL_FINAL[0], request.patience_s, 0), now)
+
+    def _open_with(self, ticket: _Issued, request: Redeem, now: float) -> bool:
+        if request.batch in self._refused or request.batch in self._batches:
+            return False
+        batch = self._admit(request, True, lambda: request.version, now)
+        if isinstance(batch, Error) or self._decisions.decided_since(batch.pages, ticket.decision):
+            return False
+        if not self._placement.reserve(ticket.targets, batch.size_bytes, batch.copies):
+            return False
+        reports = [(number, record) for number, record in ticket.reports if record.name in batch.pages]
+        if not all(self._placement.found(batch, number, record) for number, record in reports):
+            return False
+        # A receipt may have been lost, and the server's own report then follows shortly.
+        batch.targets, batch.direct_until = ticket.targets, now + DIRECT_S if request.is_whole else 0.0
+        self._open(batch, now)
+        self._review(batch, now)
+        return True
+
+    def _issue_ticket(self, copies: int, now: float) -> Ticket | None:
+        if len(self._tickets) >= _TICKETS_MAX:
+            return None
+        if isinstance(targets := self._placement.small_targets(0, copies, set(), now), Error):
+            return None
+        version = self._versions.next()
+        self._tickets[version] = _Issued(targets, self._decisions.handed, now + TICKET_S)
+        return Ticket(version, [self._members.by_number[number].ref() for number in targets])
+
+    def _admit(
+        self, request: Reserve, is_from_admin: bool, new_version: Callable[[], int], now: float
+    ) -> Batch | Error:
+        """Return the batch that a request describes, or the reason why it may not be stored."""
+        if error := self._validate(request):
             return error
         copies = request.copies or self._members.copies
         conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
@@ -157,30 +228,18 @@ class Batches:
             name = request.pages[index].name
             conditions[name] = self._catalog.pages[name].version
         pages = {page.name: page for index, page in enumerate(request.pages) if index not in set(skip)}
-        deadline = now + request.deadline_s
-        version = self._versions.next()
+        deadline, version = now + request.deadline_s, new_version()
         batch = Batch(
             request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
             keep_s=request.keep_s, skipped=[request.pages[index] for index in skip], origins=request.origins,
             completes_upload=request.completes_upload, spread=request.spread, is_from_admin=is_from_admin,
             system_pages=[page for page in pages.values() if kind_of(page.name) in SYSTEM],
+            wants_ticket=request.wants_ticket and is_from_admin and self._config.direct_uploads,
         )  # fmt: skip
         if not request.copies:
             batch.is_control = all(is_control_record(page.name, page.size) for page in request.pages)
-        if error := self._state_guard.error(batch, now):
-            return error
-        if error := self._quotas.check_upload(batch) or self._history_limit.check_upload(batch, now):
-            return error
-        if pages:
-            targets = self._placement.place(batch, set(request.avoid), now)
-            if isinstance(targets, Error):
-                return self._placement.refuse(batch, targets, now)
-            if request.place:
-                targets = self._placement.nearest_first(targets, request.place, request.avoid)
-            batch.targets = targets
-        self._open(batch, now)
-        self._review(batch, now)
-        return self._reserved(batch, request, skip, now)
+        error = self._state_guard.error(batch, now) or self._quotas.check_upload(batch)
+        return error or self._history_limit.check_upload(batch, now) or batch
 
     def await_(self, token: int, request: Await, now: float) -> Effects:
         batch = self._batches.get(request.batch)
@@ -262,6 +321,9 @@ class Batches:
                 touched[batch.version] = batch
                 if not self._placement.found(batch, number, record):
                     differing[batch.version] = record.name
+            elif (ticket := self._tickets.get(record.version)) is not None:
+                if len(ticket.reports) < BATCH_MAX_PAGES * len(ticket.targets):
+                    ticket.reports.append((number, record))
         for batch in touched.values():
             self._heard(batch, now)
             if batch.state == OPEN and batch.version in differing:
@@ -298,7 +360,7 @@ class Batches:
         for name, record in batch.renewed.items():
             if self._renewing[name] is record:
                 del self._renewing[name]
-        self._end(batch, "persisted")
+        self._end(batch, "persisted", self._issue_ticket(batch.copies, now) if batch.wants_ticket else None)
         return self._collect()
 
     def decided(self, number: int, now: float) -> Effects:
@@ -319,6 +381,9 @@ class Batches:
     def tick(self, now: float) -> Effects:
         self._review_deferred(now)
         self._release_idle(now)
+        for version in [version for version, ticket in self._tickets.items() if now >= ticket.until]:
+            if self._tickets.pop(version).reports:
+                self._note_failure(version)
         for batch in list(self._batches.values()):
             if batch.state == OPEN and batch.is_unconfirmed and now >= min(batch.confirm_by, batch.deadline):
                 batch.text = "a newer write changed these pages, and the client did not confirm this batch"
@@ -367,7 +432,7 @@ class Batches:
                 self._release(batch)
 
     def is_open(self, version: int) -> bool:
-        return version in self._by_version
+        return version in self._by_version or version in self._tickets
 
     @property
     def newest_version(self) -> int:
@@ -508,10 +573,12 @@ class Batches:
         outcome = self._outcome(batch)
         self._effects += [Answer(token, outcome) for token, _, _ in waiters]
 
-    def _end(self, batch: Batch, event: str) -> None:
+    def _end(self, batch: Batch, event: str, ticket: Ticket | None = None) -> None:
         """Move the batch to a final state, notify waiting clients and release it."""
         batch.step(event)
         outcome = self._outcome(batch)
+        if batch.state == VISIBLE:
+            outcome.decision, outcome.ticket = self._decisions.handed, ticket
         for token, _, _ in batch.waiters:
             self._effects.append(Answer(token, outcome))
         for number in list(batch.ordered):
@@ -563,8 +630,7 @@ class Batches:
                 return refusal
             # The client is about to upload the data again, which may take a long time.
             batch.confirm_by = batch.deadline
-        skip = [index for index, page in enumerate(request.pages) if page.name not in batch.pages]
-        return self._reserved(batch, request, skip, now)
+        return self._reserved(batch, request, now)
 
     def _reserve_ended(self, request: Reserve, ended: Outcome) -> Reserved | Error:
         if ended.state == VISIBLE:
@@ -573,23 +639,25 @@ class Batches:
         code = Conflict.code if ended.state == CONFLICT else NeverStored.code
         return Error(code, ended.text, names=ended.names)
 
-    def _reserved(self, batch: Batch, request: Reserve, skip: list[int], now: float) -> Reserved:
+    def _reserved(self, batch: Batch, request: Reserve, now: float) -> Reserved:
+        skip = [index for index, page in enumerate(request.pages) if page.name not in batch.pages]
         primary = self._members.by_number[batch.targets[0]].ref() if batch.targets else None
         left_s = max(0.0, batch.deadline - now)
         # Assembling a multipart upload transfers nothing, because jobs have already copied its parts.
-        is_direct = request.direct and (self._config.direct_uploads or batch.completes_upload)
-        backups = self._placement.direct_backups(batch, now) if is_direct else []
+        spool = self._placement.spool_for(batch, request.spool_on) if request.spool_on else 0
+        is_direct = (request.direct or spool) and (self._config.direct_uploads or batch.completes_upload)
+        backups = self._placement.direct_backups(batch, bool(spool), now) if is_direct else []
         absent = [index for index, page in enumerate(request.pages) if not self._catalog.visible(page.name)]
         room_bytes = self._quotas.room_bytes(batch)
         return Reserved(
             self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
             absent=absent, level=LEVEL, room_bytes=room_bytes, kept_bytes=self._catalog.totals.kept_bytes,
             full_advice="" if batch.may_be_direct else full_advice(self._catalog, batch.pages),
-            quota_advice=self._quotas.stream_advice(batch) if room_bytes >= 0 else "",
+            quota_advice=self._quotas.stream_advice(batch) if room_bytes >= 0 else "", spool=spool,
         )  # fmt: skip
 
     def _outcome(self, batch: Batch) -> Outcome:
-        holders = self._placement.holders(batch)
+        holders = [] if batch.state == VISIBLE else self._placement.holders(batch)
         stored = batch.copies if batch.state == VISIBLE else len(holders)
         state = OPEN if batch.state in (DECIDING, DOOMED) else batch.state
         lost = batch.state == OPEN and self._placement.is_lost(batch)
@@ -625,14 +693,21 @@ class Batches:
 
     def _remember(self, batch_id: bytes, outcome: Outcome) -> None:
         self._refused[batch_id] = replace(outcome, names=outcome.names[:_REFUSED_NAMES])
-        self._failed_versions.add(outcome.version)
         if len(self._refused) > _REFUSED_MAX:
-            self._failed_versions.discard(self._refused.popitem(last=False)[1].version)
+            self._refused.popitem(last=False)
+        self._note_failure(outcome.version)
+
+    def _note_failure(self, version: int) -> None:
+        self._failed_versions[version] = None
+        if len(self._failed_versions) > _REFUSED_MAX:
+            self._failed_versions.popitem(last=False)
 
     def _notify(self, batch: Batch) -> None:
         """Reply to the clients that long-poll an upload's progress, if it has gained replicas since their
         last poll or must be sent again because the server receiving it is gone."""
         if not batch.waiters or batch.state not in (OPEN, DECIDING, DOOMED):
+            return
+        if batch.state != OPEN and all(seen > len(batch.found) for _, seen, _ in batch.waiters):
             return
         outcome = self._outcome(batch)
         for waiter in list(batch.waiters):

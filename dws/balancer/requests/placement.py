@@ -43,9 +43,9 @@ _FAILED_RETRY_S: Final = 1.0
 _FAILURES_MAX: Final = 3
 #: How long a client has to upload a small batch to all its assigned servers itself. Servers that still lack
 #: it then copy it from a peer. This must exceed a slow disk's write time, or the batch is stored twice.
-_DIRECT_S: Final = 1.0
-#: The same for a completed multipart upload, counted from its first copy, because assembling takes long.
-_ASSEMBLED_S: Final = 3.0
+DIRECT_S: Final = 1.0
+#: The same for a spooled or a completed multipart upload. These take long, so it counts from the first copy.
+_LARGE_DIRECT_S: Final = 3.0
 #: The maximum number of consecutive small batches sent to the same servers, and the maximum duration of such
 #: a run. Batches that arrive together are synced and reported together, which saves a quarter of the CPU
 #: time. Longer runs would gain little and concentrate the load on few servers.
@@ -206,8 +206,10 @@ class Placement:
         The stored page must have the same content, type and metadata. It must have been written with at least
         `copies` replicas, and that many must be on live servers now. A put with a lock is never skipped.
         """
+        if page.is_forced or page.lock is not None or not page.digest:
+            return False
         _, digest = self._catalog.visible(page.name) or (0, b"")
-        if not page.digest or page.digest != digest or page.lock is not None:
+        if page.digest != digest:
             return False
         entry = self._catalog.pages[page.name]
         same_extras = entry.packed_extra, without_former_id(entry.packed_extra)
@@ -219,13 +221,19 @@ class Placement:
             return False  # A restore is about to replace or remove this version.
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 
-    def direct_backups(self, batch: Batch, now: float) -> list[ServerRef]:
-        """Return the backups to which a client delivers the batch itself: those of a small batch, and those
-        of a completed multipart upload, which they assemble from their copies of the parts."""
-        if batch.completes_upload:
-            batch.direct_until = now + _ASSEMBLED_S if self.holders(batch) else inf
+    def spool_for(self, batch: Batch, numbers: list[int]) -> int:
+        """Return the one of a gateway's own servers on whose disk it may write an upload, or 0."""
+        # A server that stores no copy must be known to have room for the whole upload.
+        fit = (*batch.targets, *(self.candidates(batch.size_bytes) if batch.size_bytes else ()))
+        return next((it for it in fit if it in numbers and self._members.by_number[it].accepts_writes), 0)
+
+    def direct_backups(self, batch: Batch, is_spooled: bool, now: float) -> list[ServerRef]:
+        """Return the backups to which a client delivers the batch itself: those of a small or spooled batch,
+        and those of a completed multipart upload, which they assemble from their copies of the parts."""
+        if batch.completes_upload or is_spooled:
+            batch.direct_until = now + _LARGE_DIRECT_S if self.holders(batch) else inf
         elif batch.may_be_direct:
-            batch.direct_until = now + _DIRECT_S
+            batch.direct_until = now + DIRECT_S
         else:
             return []
         return [self._members.by_number[number].ref() for number in batch.targets[1:]]
@@ -246,7 +254,7 @@ class Placement:
         resting = {number for number, until in batch.failed.items() if now < until}
         taken = {*holders, *batch.ordered, *resting}
         if holders and batch.direct_until == inf:
-            batch.direct_until = now + _ASSEMBLED_S
+            batch.direct_until = now + _LARGE_DIRECT_S
         direct = self._direct(batch, taken, now)
         slow = sum(
             not by_number[number].preferred or partitions.is_blocked(number, source_number)
@@ -382,28 +390,31 @@ class Placement:
         return [n for n in targets if by_number[n].keeps_uploads and by_number[n].preferred]
 
     def place(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
-        """Return the servers for a new batch's replicas, primary first, or an error if there are too few. A
-        small batch reuses the servers of the previous small batch if that was very recent."""
+        """Return the servers for a new batch's replicas, primary first, or an error if there are too few."""
         if batch.is_control:
             return self._control_targets(batch, avoid, now)
         is_early = self._has_early_upload and self._members.is_starting(now)
         if batch.spread and _has_time(batch, now) and (is_early or self._awaits_first_heartbeat()):
             # The upload would otherwise go only to the servers that happened to join first.
             return Error(TryAgain.code, "the cluster's web servers are still starting", _STARTING_RETRY_S)
-        run, size_bytes = self._run, batch.size_bytes
+        size_bytes = batch.size_bytes
         # The page of a multipart upload is small, but all parts will follow it.
         begins_upload = next(iter(batch.pages)).startswith(MULTIPART_UPLOADS)
         may_share = batch.may_be_direct and not (begins_upload or batch.spread)
         linked = self._linked_bytes(batch)
         if (distant := self._without_origins(batch, avoid, linked)) or not may_share:
             return self.targets(size_bytes, batch.copies, avoid | distant, linked)
-        if now < run.until and run.left and self._can_extend(run, size_bytes, batch.copies, avoid):
+        return self.small_targets(size_bytes, batch.copies, avoid, now)
+
+    def small_targets(self, size_bytes: int, copies: int, avoid: set[int], now: float) -> list[int] | Error:
+        """Return the servers for a small batch, which are those of the last one if that was very recent."""
+        run = self._run
+        may_extend = now < run.until and run.left and size_bytes <= run.left_bytes
+        if may_extend and avoid.isdisjoint(run.targets) and self.reserve(run.targets, size_bytes, copies):
             run.left -= 1
             run.left_bytes -= size_bytes
-            for number in run.targets:
-                self._loads.reserve(number, size_bytes)
             return run.targets
-        targets = self.targets(size_bytes, batch.copies, avoid)
+        targets = self.targets(size_bytes, copies, avoid)
         if not isinstance(targets, Error):
             left_bytes = _RUN_SHARE * min(map(self._loads.stored_bytes, targets)) - size_bytes
             self._run = _Run(targets, _RUN_BATCHES - 1, left_bytes, now + _RUN_S)
@@ -465,15 +476,15 @@ class Placement:
         least = min((count for _, count in held.most_common(batch.copies)), default=0)
         return {number for number in candidates if held[number] < least}
 
-    def _can_extend(self, run: _Run, size_bytes: int, copies: int, avoid: set[int]) -> bool:
-        by_number = self._members.by_number
-        return (
-            len(run.targets) == copies
-            and size_bytes <= run.left_bytes
-            and avoid.isdisjoint(run.targets)
-            and not self._partitions.any_blocked(run.targets)
-            and all(self._may_take(by_number[number], size_bytes) for number in run.targets)
-        )
+    def reserve(self, targets: list[int], size_bytes: int, copies: int) -> bool:
+        """Reserve space on servers that were chosen earlier. Return False if they no longer qualify."""
+        if len(targets) != copies or self._partitions.any_blocked(targets):
+            return False
+        if not all(self._may_take(self._members.by_number[number], size_bytes) for number in targets):
+            return False
+        for number in targets:
+            self._loads.reserve(number, size_bytes)
+        return True
 
     def targets(
         self, size_bytes: int, copies: int, avoid: set[int], linked: Mapping[int, int] = {}

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from dws.client.batching.caller import Caller, Callers, OnDone, SharedOperation
 from dws.client.batching.put_batcher import SMALL_MAX_BYTES, PutBatcher
-from dws.client.batching.shared_put import PutCaller, SharedPut
+from dws.client.batching.shared_put import SharedPut, SharedRemoval, SharedWrite, WriteCaller
 from dws.client.batching.shared_read import OnServed, ReadCaller, SharedRead, SharedStat
 from dws.client.download import Page
 from dws.client.locations import HOLDERS, Locations, PageLocation
@@ -41,6 +41,8 @@ _BATCHING_MIN_TIMEOUT_S: Final = 1.0
 
 #: Called with the current time when a queued put may start.
 Start = Callable[[float], None]
+#: What all pages of a batch share: the replica count and the time to live, or None for removals.
+_Kind = tuple[int, float] | None
 
 
 class WriteQueue:
@@ -167,14 +169,13 @@ class Coalescer:
         self._callers = Callers()
         self._ready: list[SharedOperation[Any]] = []
         self._read = partial(SharedRead, directory, begin=self._ready.append, served=served)
-        self._put = partial(SharedPut, directory, new_id, begin=self._ready.append)
+        self._new_id = new_id
         self._reads = _LookupQueue(self._read)
         self._stats = _LookupQueue(partial(SharedStat, directory))
         self._maybe_cached: list[ReadCaller] = []
         self._located: list[tuple[ReadCaller, Page]] = []
         self._write_queue = WriteQueue()
-        self._puts: dict[tuple[int, float], PutBatcher[PutCaller]] = {}
-        """The queues of small writes, by (replica count, time to live): all pages of a batch share both."""
+        self._writes: dict[_Kind, PutBatcher[WriteCaller]] = {}
 
     def get(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
         """Queue a read of up to LOCATE_MAX_NAMES distinct pages as one consistent snapshot."""
@@ -217,19 +218,42 @@ class Coalescer:
         is_wanted: Callable[[], bool] | None = None,
     ) -> Caller:
         """Queue an atomic write of small pages, to be batched with others. They must pass `can_share`."""
-        writer = PutCaller(self._callers, items, deadline, patience_s, now, on_done, is_wanted)
+        writer = WriteCaller(self._callers, items, deadline, patience_s, now, on_done, is_wanted)
         if min(patience_s, deadline - now) < _BATCHING_MIN_TIMEOUT_S:
-            self._ready.append(self._put([writer], copies, keep_s))
+            self._start_write((copies, keep_s), [writer])
         else:
             writer.on_end = self._write_queue.leave
-            self._write_queue.enter(writer, partial(self._enqueue, writer, copies, keep_s), now)
+            self._write_queue.enter(writer, partial(self._enqueue, writer, (copies, keep_s)), now)
         return writer
 
-    def _enqueue(self, writer: PutCaller, copies: int, keep_s: float, now: float) -> None:
-        if (copies, keep_s) not in self._puts:
-            self._puts = {kind: batcher for kind, batcher in self._puts.items() if not batcher.is_idle}
-            self._puts[copies, keep_s] = PutBatcher()
-        self._puts[copies, keep_s].offer(writer.names, writer.size_bytes, writer, now)
+    def remove(
+        self, name: str, timeout_s: float, now: float, on_done: OnDone,
+        is_wanted: Callable[[], bool] | None = None,
+    ) -> Caller:  # fmt: skip
+        """Queue the unconditional removal of a page, to be batched with others. The result is 1 or 0."""
+        check_sendable([name])
+        items = [PutItem(name, None, 0)]
+        writer = WriteCaller(self._callers, items, now + timeout_s, timeout_s, now, on_done, is_wanted)
+        self._enqueue(writer, None, now)
+        return writer
+
+    def _enqueue(self, writer: WriteCaller, kind: _Kind, now: float) -> None:
+        if kind not in self._writes:
+            self._writes = {each: batcher for each, batcher in self._writes.items() if not batcher.is_idle}
+            self._writes[kind] = PutBatcher()
+        self._writes[kind].offer(writer.names, writer.size_bytes, writer, now)
+
+    def _start_write(
+        self, kind: _Kind, writers: list[WriteCaller], ended: Callable[[float], None] | None = None
+    ) -> None:
+        items = [item for writer in writers for item in writer.items]
+        arguments = self._directory, max(writer.deadline for writer in writers), self._new_id
+        write: SharedWrite
+        if kind is None:
+            write = SharedRemoval(*arguments, {item.name: ANY for item in items})
+        else:
+            write = SharedPut(*arguments, items, kind[0], keep_s=kind[1])
+        self._ready.append(write.share(writers, partial(self._start_write, kind), ended))
 
     def leave(self, caller: Caller) -> Operation | None:
         """Cancel a call silently. Return the operation that served it if that is now unused and can stop."""
@@ -248,7 +272,7 @@ class Coalescer:
         if self._ready or self._maybe_cached or self._located:
             return 0.0
         wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._write_queue.wake_at())
-        for batcher in self._puts.values():
+        for batcher in self._writes.values():
             if len(batcher):
                 wake_at = min(wake_at, batcher.wake_at())
         return wake_at
@@ -259,22 +283,20 @@ class Coalescer:
             self._start_cached_reads(self._directory.locations, now)
         if self._located:
             self._start_located_reads()
-        due: list[Operation] = [operation for operation in self._ready if operation.callers]
-        self._ready.clear()
-        due += self._reads.take(now)
-        due += self._stats.take(now)
         self._write_queue.tick(now)
-        for (copies, keep_s), batcher in self._puts.items():
+        for kind, batcher in self._writes.items():
             while batch := batcher.take(now):
                 ended = partial(batcher.ended, len(batch))
                 if writers := [writer for writer in batch if not writer.finished]:
                     for writer in writers:
                         # All pending writes share one link. A stalled write still hits its idle timeout.
                         writer.deadline += self._callers.size_bytes / SLOW_BYTES_S
-                    due.append(self._put(writers, copies, keep_s, ended=ended))
+                    self._start_write(kind, writers, ended)
                 else:
                     ended(now)
-        return due
+        due = [operation for operation in self._ready if operation.callers]
+        self._ready.clear()
+        return [*due, *self._reads.take(now), *self._stats.take(now)]
 
     def _start_cached_reads(self, locations: Locations, now: float) -> None:
         """Start the reads whose locations are cached, and queue the others for a lookup."""

@@ -12,7 +12,7 @@ from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
-from dws.protocol.limits import BATCH_MAX_PAGES, DIRECT_MAX_BYTES, MIB
+from dws.protocol.limits import BATCH_MAX_PAGES, INLINE_MAX_BYTES, MIB
 
 Upload = TypeVar("Upload")
 
@@ -24,7 +24,7 @@ STALLED_WAIT_S: Final = 0.1
 #: The longest time to wait for the next upload of a client that just got its reply.
 REJOIN_WAIT_S: Final = 0.010
 #: Larger uploads are not batched, because transferring their bytes dominates their cost.
-SMALL_MAX_BYTES: Final = DIRECT_MAX_BYTES
+SMALL_MAX_BYTES: Final = INLINE_MAX_BYTES
 #: The maximum size of a shared batch. Uploads that do not fit go into the next batch.
 JOINED_MAX_BYTES: Final = MIB
 

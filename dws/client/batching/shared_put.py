@@ -1,4 +1,4 @@
-"""Writes the pages of several callers as one batch, with a separate outcome for each caller.
+"""Stores or removes the pages of several callers as one batch, with a separate outcome for each caller.
 
 A batch is atomic. If it is aborted because one caller cancelled or timed out, the other callers are retried
 without that one. If it is rejected for a reason that may concern a single page, it is retried in halves. A
@@ -8,13 +8,14 @@ retry has fewer callers, so retries end. The pages of one call always stay toget
 
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from dws.client.batching.caller import Caller, Callers, OnDone, SharedOperation
-from dws.client.operation import Directory, Send
+from dws.client.batching.ticketed_put import TicketedPut
+from dws.client.operation import Send
 from dws.client.outbox import PutItem
-from dws.client.outcome import ABORT_WAIT_S, NOT_ASKED, NOT_DECIDED
-from dws.client.upload import BatchResult, PutBatch
+from dws.client.outcome import ABORT_WAIT_S, NOT_ASKED, NOT_DECIDED, BatchOperation
+from dws.client.upload import BatchResult, RemovePages
 from dws.errors import (
     BadName,
     BadRequest,
@@ -26,7 +27,7 @@ from dws.errors import (
     Refused,
     TimedOut,
 )
-from dws.protocol.messages import Reserved
+from dws.protocol.messages import Outcome, Reserved
 
 #: Errors that fail a whole batch but may be caused by only some of its callers.
 _CALLER_SPECIFIC_ERRORS: Final = (BadName, BadRequest, Full, NeverStored, OverBound, Refused)
@@ -34,8 +35,11 @@ _CALLER_SPECIFIC_ERRORS: Final = (BadName, BadRequest, Full, NeverStored, OverBo
 _RETRY_MIN_S: Final = 0.1
 
 
-class PutCaller(Caller):
-    """A pending `put` call whose pages may be written in one batch with those of other calls."""
+class WriteCaller(Caller):
+    """A pending put or removal whose pages may be written in one batch with those of other calls.
+
+    The `items` of a removal have only a name.
+    """
 
     def __init__(
         self, pending: Callers, items: list[PutItem], deadline: float, patience_s: float, now: float,
@@ -63,46 +67,31 @@ class PutCaller(Caller):
         return not (self.finished or self.is_overdue) and (self.is_wanted is None or self.is_wanted())
 
 
-class SharedPut(SharedOperation[PutCaller], PutBatch):
-    """Writes the pages of several callers as one atomic batch. No two callers may write the same page.
+class SharedWrite(SharedOperation[WriteCaller], BatchOperation):
+    """A mixin that writes the pages of several callers as one batch. No two may name the same page."""
 
-    If the batch fails because of one caller, smaller batches are created as retries and passed to the
-    callback `begin`, which must run them. When this batch succeeds or fails, the callback `ended` receives
-    the time at which the upload last advanced.
-    """
+    def share(
+        self, writers: list[WriteCaller], retry: Callable[[list[WriteCaller]], None],
+        ended: Callable[[float], None] | None,
+    ) -> Self:  # fmt: skip
+        """Serve these callers.
 
-    def __init__(
-        self,
-        directory: Directory,
-        new_id: Callable[[], bytes],
-        writers: list[PutCaller],
-        copies: int,
-        keep_s: float,
-        begin: Callable[["SharedPut"], None],
-        ended: Callable[[float], None] | None = None,
-    ) -> None:
-        items = [item for writer in writers for item in writer.items]
-        deadline = max(writer.deadline for writer in writers)
-        patience_s = max(writer.patience_s for writer in writers)
-        super().__init__(directory, deadline, new_id, items, copies, patience_s=patience_s, keep_s=keep_s)
+        If the batch fails because of one caller, `retry` must run smaller batches. When this batch succeeds
+        or fails, `ended` receives the time at which it last advanced.
+        """
         self.serve(writers)
         self.writers = writers
         """All callers with pages in this batch, including those that have cancelled."""
         self.is_wanted = lambda: all(writer.waits for writer in writers)
-        self._begin = begin
+        self._patience_s = max(writer.patience_s for writer in writers)
+        self._retry = retry
         self._ended = ended
+        return self
 
-    def _take_reserved(self, message: Any, now: float) -> list[Send]:
-        # Check here as well as before the Commit: unchanged pages get their new expiry without a Commit.
-        if isinstance(message, Reserved) and not self.is_wanted():
-            self._may_be_decided |= message.primary is None
-            return self.cancelled_by_caller(now) or self.abort()
-        return super()._take_reserved(message, now)
-
-    def end_of(self, caller: PutCaller) -> float:
+    def end_of(self, caller: WriteCaller) -> float:
         return min(caller.deadline, self._progress_at + caller.patience_s)
 
-    def overdue(self, caller: PutCaller, now: float) -> list[Send]:
+    def overdue(self, caller: WriteCaller, now: float) -> list[Send]:
         self.directory.changed(caller.names)
         if not self._may_be_decided:
             return super().overdue(caller, now)
@@ -113,6 +102,30 @@ class SharedPut(SharedOperation[PutCaller], PutBatch):
         caller.deadline, caller.patience_s = now + ABORT_WAIT_S, inf
         return self.give_up(TimedOut(NOT_DECIDED), now) if self._abort_error is None else []
 
+    def fail(self, error: DwsError) -> None:
+        self._end()
+        if type(error) in _CALLER_SPECIFIC_ERRORS and len(self.writers) > 1:
+            soon = self._progress_at + _RETRY_MIN_S
+            rest = [writer for writer in self.callers if writer.waits and writer.deadline > soon]
+            half = len(rest) // 2 if len(rest) == len(self.writers) else 0
+            for some in filter(None, (rest[:half], rest[half:])):
+                self._retry(some)
+        super().fail(error)
+
+    def _end(self) -> None:
+        ended, self._ended = self._ended, None
+        if ended is not None:
+            ended(self._progress_at if self._progress_at < inf else self.began)
+
+
+class SharedPut(SharedWrite, TicketedPut):
+    def _take_reserved(self, message: Any, now: float) -> list[Send]:
+        # Check here as well as before the Commit: unchanged pages get their new expiry without a Commit.
+        if isinstance(message, Reserved) and not self.is_wanted():
+            self._may_be_decided |= message.primary is None
+            return self.cancelled_by_caller(now) or self.abort()
+        return super()._take_reserved(message, now)
+
     def finish(self, result: BatchResult) -> None:
         super().finish(result)
         self._end()
@@ -122,18 +135,11 @@ class SharedPut(SharedOperation[PutCaller], PutBatch):
             own_new = None if result.new is None else [name for name in writer.names if name in new]
             writer.finish(BatchResult(result.version, own, result.copies, own_new))
 
-    def fail(self, error: DwsError) -> None:
-        self._end()
-        if type(error) in _CALLER_SPECIFIC_ERRORS and len(self.writers) > 1:
-            soon = self._progress_at + _RETRY_MIN_S
-            rest = [writer for writer in self.callers if writer.waits and writer.deadline > soon]
-            half = len(rest) // 2 if len(rest) == len(self.writers) else 0
-            for some in filter(None, (rest[:half], rest[half:])):
-                again = SharedPut(self.directory, self._new_id, some, self._copies, self._keep_s, self._begin)
-                self._begin(again)
-        super().fail(error)
 
-    def _end(self) -> None:
-        ended, self._ended = self._ended, None
-        if ended is not None:
-            ended(self._progress_at if self._progress_at < inf else self.began)
+class SharedRemoval(SharedWrite, RemovePages):
+    def settled(self, outcome: Outcome) -> None:
+        super().settled(outcome)
+        self._end()
+        missing = set(outcome.names)
+        for writer in list(self.callers):
+            writer.finish(len(set(writer.names) - missing))

@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 ETAG: Final = "etag"
 CHECKSUM_PREFIX: Final = "x-amz-checksum-"
@@ -12,19 +12,19 @@ CHECKSUM_PREFIX: Final = "x-amz-checksum-"
 class Hash(Protocol):
     @property
     def digest_size(self) -> int: ...
-    def update(self, data: bytes, /) -> None: ...
+    def update(self, data: bytes | memoryview, /) -> None: ...
     def digest(self) -> bytes: ...
 
 
 class Crc:
     """A CRC function with the interface of a hash object."""
 
-    def __init__(self, extend: Callable[[bytes, int], int], digest_size: int) -> None:
+    def __init__(self, extend: Callable[[Any, int], int], digest_size: int) -> None:
         self.digest_size = digest_size
         self._extend = extend
         self._value = 0
 
-    def update(self, data: bytes) -> None:
+    def update(self, data: bytes | memoryview) -> None:
         self._value = self._extend(data, self._value)
 
     def digest(self) -> bytes:

@@ -27,9 +27,14 @@ class SizedStream(Struct):
 
 
 class HashedStream(SizedStream):
-    """A stream whose owner needs its digest too. `put` calls `on_digest` when it has read the stream."""
+    """A stream whose owner needs its digest too. `put` calls `on_digest` when it has read the stream.
+
+    A gateway sets `spool`, which `put` calls first with the PutItem and its `is_wanted`. That stores the page
+    without reading the stream, or returns None.
+    """
 
     on_digest: Callable[[bytes], None]
+    spool: Callable[..., Awaitable[Any]] | None = None
 
 
 class OpenFile(Struct):

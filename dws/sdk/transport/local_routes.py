@@ -20,7 +20,18 @@ import zmq
 from dws.auth.keys import ClientKey
 from dws.errors import DwsError
 from dws.protocol.limits import CHUNK_BYTES
-from dws.protocol.messages import Assemble, Commit, Digests, Fetch, LocalSocketIs, Ping, Read, Stage, Unstage
+from dws.protocol.messages import (
+    Assemble,
+    Commit,
+    CommitFile,
+    Digests,
+    Fetch,
+    LocalSocketIs,
+    Ping,
+    Read,
+    Stage,
+    Unstage,
+)
 from dws.runtime.local_socket import PrivateDirectory, network_id
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import dial_unencrypted
@@ -30,7 +41,7 @@ _log = logging.getLogger("dws.client")
 
 OFFER_REQUEST: Final = Ping(wants_local_socket=True)
 OFFER_TIMEOUT_S: Final = 2.0
-PAGE_REQUESTS: Final = frozenset({Fetch, Read, Digests, Stage, Assemble, Commit, Unstage})
+PAGE_REQUESTS: Final = frozenset({Fetch, Read, Digests, Stage, Assemble, Commit, CommitFile, Unstage})
 #: How long TCP is used after a server offered no usable socket. It may be upgraded or moved in that time.
 _RETRY_S: Final = 60.0
 #: Connecting to a Unix socket does not wait for the server, only for ZeroMQ's I/O thread.

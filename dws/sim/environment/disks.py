@@ -83,6 +83,8 @@ class PageDisk:
         self._cursor = b""
         self.log: list[Change] = []
         self.staged: dict[int, bytearray | bytes] = {}
+        self.spools: dict[int, bytes] = {}
+        """The files that gateways have written, by number."""
         self.number = 0
         self._bytes = 0
         self._sums = [0] * MANIFEST_BUCKETS
@@ -94,6 +96,7 @@ class PageDisk:
     def restart(self) -> None:
         """Simulate a restart of the web server: uncommitted uploads are lost, and committed pages remain."""
         self.staged.clear()
+        self.spools.clear()
         incarnation = ((self.identity.incarnation >> 32) + 1) << 32 | self.rng.getrandbits(32)
         self.identity = replace(self.identity, incarnation=incarnation)
 
@@ -253,6 +256,8 @@ class PageDisk:
         found = []
         for blob in missing:
             record = blob.record
+            if blob.spool is not None and blob.spool.number in self.spools:
+                self.staged[blob.staged] = self.spools.pop(blob.spool.number)
             data = self.staged.get(blob.staged) if blob.data is None else blob.data
             if blob.data is not None and record.size > INLINE_MAX_BYTES:
                 return OpResult(code="over-bound", text=f"{record.name}: must be staged")

@@ -24,6 +24,8 @@ class ClientNode(Node):
 
     def begin(self) -> None:
         self.directory = Directory(self.max_stale_s, self.place)
+        # In every other run, the clients write as gateways do.
+        self.directory.is_node = self.world.seed % 2 == 1
         self.running: dict[Operation, Finished] = {}
         self.calls = Calls(self, self._answered, learn_realm=True)
         self._balancers = LeaderTracker(configured_balancers(self.world, self.host.life), self.directory)
@@ -37,6 +39,12 @@ class ClientNode(Node):
         self.running[operation] = finished
         self._send(operation, operation.start(self.now))
         self.arm()
+
+    def nudge(self, operation: Operation) -> None:
+        """Continue an upload whose source has more bytes."""
+        if operation in self.running:
+            self._send(operation, operation.tick(self.now))
+            self.arm()
 
     def abandon(self) -> None:
         """Simulate an undetected client crash: messages already sent still arrive, but no more are sent."""

@@ -6,10 +6,10 @@ from random import Random
 
 from dws.client.batching.caller import Caller
 from dws.client.batching.coalescer import Coalescer
-from dws.client.batching.shared_put import SharedPut
+from dws.client.batching.shared_put import SharedPut, SharedWrite
 from dws.client.operation import Operation, Send
 from dws.errors import DwsError
-from dws.protocol.messages import Reserve
+from dws.protocol.messages import Remove, Reserve
 from dws.sim.processes.client_node import ClientNode
 from dws.sim.processes.nodes import NodeEnvironment
 
@@ -48,6 +48,6 @@ class ProgramNode(ClientNode):
 
     def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
         for send in sends:
-            if isinstance(operation, SharedPut) and isinstance(send.message, Reserve):
+            if isinstance(operation, SharedWrite) and isinstance(send.message, Reserve | Remove):
                 self.batches[send.message.batch] = operation.writers
         super()._send(operation, sends)

@@ -38,9 +38,9 @@ _LOADED_CHUNKS: Final = 64
 class BlockChecksums:
     """The checksums of the blocks of some content, which starts a chunk and arrives in pieces of any size."""
 
-    def __init__(self) -> None:
-        self.size = 0
-        self.values = array("I")
+    def __init__(self, size: int = 0, values: bytes = b"") -> None:
+        self.size = size
+        self.values = array("I", values)
 
     def add(self, data: bytes | memoryview) -> None:
         from awscrt.checksums import crc32c  # A process that handles no large page does not load it.

@@ -196,7 +196,8 @@ class PageTransaction:
     def _store(self, batch: StoreBatch) -> OpResult:
         handles = {blob.staged for blob in batch.blobs if blob.data is None}
         missing = self._missing(batch.blobs)
-        error = self._validate(missing.values()) or self._reserve_space(missing.values())
+        blobs = missing.values()
+        error = self._adopt_files(blobs) or self._validate(blobs) or self._reserve_space(blobs)
         if error is not None:
             return error
         self._consumed |= handles
@@ -265,6 +266,16 @@ class PageTransaction:
         for key in self._edits.held(missing):
             del missing[key]
         return missing
+
+    def _adopt_files(self, blobs: Collection[Blob]) -> OpResult | None:
+        """Turn the files of gateways into staged pages, or return an error result if one does not fit."""
+        staged = self._parts.staged
+        for blob in blobs:
+            if blob.spool is not None and staged.size(blob.staged) is None:
+                if blob.record.size > self._quota_free:
+                    return full(blob.record.size, self._quota_free, "under the quota")
+                self._quota_free -= staged.adopt(blob.staged, blob.spool)
+        return None
 
     def _validate(self, blobs: Collection[Blob]) -> OpResult | None:
         """Return an error result if a page's content has the wrong size or number of digests."""

@@ -1,6 +1,7 @@
 """The temporary (staged) files that receive uploads until they are committed or discarded.
 
     staging/<handle>    an unfinished page, deleted when the store is next opened
+    staging/<number>    likewise, a complete page that a gateway is about to commit
 
 A staged page grows at its end, by written data or by hard links to the files of stored pages. It is one file
 until it needs a second, and then a directory of fragments (see page_layout.py). A linked file is never
@@ -15,12 +16,14 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
+from dws.protocol.messages import SpoolFile
 from dws.runtime.files.store_directory import make_directory
 from dws.stores.disk.syncs import Syncs
 from dws.stores.pages.block_checksums import BlockChecksums, save_checksums
 from dws.stores.pages.page_layout import FileSlice, delete, fragment_name
 from dws.stores.shared_parts import SharedParts
 
+STAGING_NAME: Final = "staging"
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
 # A staged file is synced as it grows, so that its commit has at most this much left to sync.
 SYNC_EVERY_BYTES: Final = 16 * MIB
@@ -141,6 +144,20 @@ class StagedFiles:
         staged.size += source.size
         self.bytes += source.size
         return True
+
+    def adopt(self, handle: int, file: SpoolFile) -> int:
+        """Make a gateway's file a staged page, unless it is gone, and return its size. Raises OSError."""
+        staged = _Staged(self.directory / str(handle))
+        try:
+            # The gateway deletes its own name for the file when it gives up.
+            (self.directory / str(file.number)).rename(staged.path)
+        except FileNotFoundError:
+            return 0
+        self._files[handle], staged.last, staged.size = staged, staged.path, staged.path.stat().st_size
+        staged.unsynced = min(staged.size, SYNC_EVERY_BYTES)
+        staged.checksums = BlockChecksums(staged.size, file.checksums)
+        self.bytes += staged.size
+        return staged.size
 
     def add_checksums(self, handle: int, offset: int, data: bytes | memoryview) -> None:
         """Account for bytes that were written or linked. A page gets checksums if all arrive in order."""

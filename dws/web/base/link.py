@@ -47,6 +47,7 @@ class ClusterLink:
         self.upstream_streaks: Callable[[], Mapping[str, Sequence[Streak]]] = dict
         """Returns the results of the requests to each proxy's upstreams. The front end for sites sets it."""
         self.calls = LocalCalls(self.loop, self.balancer, keyring, settings.max_stale_s, settings.place)
+        self.calls.directory.is_node = True
         leader = self.calls.balancers
         leader.watch = BalancerWatch(self.calls.context, leader.addresses, self.key, settings.data)
         self.balancers = leader.watch

@@ -3,7 +3,9 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from pathlib import Path
+from typing import Final
 
 import zmq
 
@@ -12,6 +14,11 @@ from dws.auth.keys import RotatingKey
 from dws.errors import Unreachable
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.local_routes import OFFER_REQUEST, OFFER_TIMEOUT_S, PAGE_REQUESTS, LocalRoutes
+
+#: The most web servers that are asked at once for a Unix socket, and that a gateway calls its own.
+_OWN_MAX: Final = 16
+_OFFER_POLLS: Final = 20
+_OFFER_POLL_S: Final = 0.005
 
 
 class LocalCalls(LeaderCalls):
@@ -31,10 +38,25 @@ class LocalCalls(LeaderCalls):
     def route(self, endpoint: str, message: object) -> str:
         if type(message) not in PAGE_REQUESTS:
             return endpoint
-        if (route := self._routes.route(endpoint, message)) == endpoint and self._routes.should_ask(endpoint):
-            with suppress(Unreachable):  # the request itself reports the same error
-                self.call(endpoint, OFFER_REQUEST, OFFER_TIMEOUT_S, partial(self._on_offer, endpoint))
+        if (route := self._routes.route(endpoint, message)) == endpoint:
+            self._ask_for_offer(endpoint)
         return route
+
+    async def own_servers(self) -> list[int]:
+        """Return the web servers of this host. If none is known, ask some servers, and wait for a moment."""
+        servers = self.directory.servers
+        if not any(map(self.data_directory, servers)):
+            asked = [self._ask_for_offer(it.endpoint) for it in islice(servers.values(), _OWN_MAX)]
+            for _ in range(_OFFER_POLLS if any(asked) else 0):
+                if not any(map(self.data_directory, self.directory.servers)):
+                    await asyncio.sleep(_OFFER_POLL_S)
+        return list(islice(filter(self.data_directory, self.directory.servers), _OWN_MAX))
+
+    def _ask_for_offer(self, endpoint: str) -> bool:
+        if is_due := self._routes.should_ask(endpoint):
+            with suppress(Unreachable):  # the next request to that server reports the same error
+                self.call(endpoint, OFFER_REQUEST, OFFER_TIMEOUT_S, partial(self._on_offer, endpoint))
+        return is_due
 
     def data_directory(self, number: int) -> Path | None:
         """Return the data directory of the web server with this number, if its Unix socket is connected."""

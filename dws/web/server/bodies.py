@@ -1,7 +1,10 @@
 """Reading request bodies on demand, while they make progress. A truncated body never looks complete."""
 
 import asyncio
-from collections.abc import AsyncIterator
+import os
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
 from math import inf
 from time import monotonic
 from typing import Final
@@ -12,6 +15,7 @@ from dws.primitives.minimum_rate import PAUSE_MAX_S, MinimumRate
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES
 from dws.web.server.exchange import BODY_READ_BYTES, Exchange
 from dws.web.server.headers import HttpError
+from dws.web.server.http1 import Http1
 from dws.web.server.writer import ClientGone
 
 _DRAIN_BYTES: Final = 16 * MIB
@@ -31,6 +35,30 @@ class BodyLimits(Struct, frozen=True, kw_only=True):
 
 def too_large(limit_bytes: int) -> HttpError:
     return HttpError(413, f"request body too large (limit: {limit_bytes:,} bytes per page)")
+
+
+class LentSocket:
+    """A duplicate of a connection's socket, from which a thread may read up to `left_bytes` of a body."""
+
+    def __init__(self, descriptor: int, left_bytes: int) -> None:
+        self.read_bytes = 0
+        self._descriptor = descriptor
+        self._left_bytes = left_bytes
+        self._lock = threading.Lock()  # the thread of a cancelled request may still be reading
+
+    def read_into(self, block: memoryview) -> memoryview:
+        """Return bytes that have arrived, without waiting. The event loop notices a broken connection."""
+        size = 0
+        with self._lock, suppress(OSError):
+            size = os.readv(self._descriptor, [block[: self._left_bytes]]) if self._left_bytes else 0
+            self._left_bytes -= size
+            self.read_bytes += size
+        return block[:size]
+
+    def close(self) -> None:
+        with self._lock:
+            self._left_bytes = 0
+            os.close(self._descriptor)
 
 
 class BodyReader:
@@ -66,6 +94,29 @@ class BodyReader:
     @property
     def is_complete(self) -> bool:
         return self.ended or self.received == self.length
+
+    @property
+    def can_lend(self) -> bool:
+        """True if the socket's next bytes are those of the body, as in plain HTTP/1.1 with a length."""
+        channel = self._request.connection
+        return self.length > 0 and isinstance(channel, Http1) and channel.tls is None
+
+    @contextmanager
+    def lent_socket(self) -> Iterator[LentSocket | None]:
+        """Let a thread receive more of the body, if that is possible and all earlier bytes were read."""
+        request, channel = self._request, self._request.connection
+        if not (
+            isinstance(channel, Http1) and self.can_lend and (descriptor := channel.lend_socket(request))
+        ):
+            yield None
+            return
+        socket = LentSocket(descriptor, self.length - self.received)
+        try:
+            yield socket
+        finally:
+            socket.close()
+            self.received += socket.read_bytes
+            channel.take_socket_back(socket.read_bytes, self.length - self.received)
 
     def interrupt(self, error: Exception) -> None:
         """Cancel reading the request body: the pending read and later ones that must wait raise `error`."""

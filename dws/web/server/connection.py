@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import select
 import ssl
 import struct
@@ -158,6 +159,17 @@ class Connection(asyncio.BufferedProtocol):
         poll = select.poll()
         poll.register(self._socket, select.POLLRDHUP)
         return bool(poll.poll(0))
+
+    def lend_socket(self) -> int | None:
+        """Pause reading and return a duplicate of the socket, or None if no descriptor is available."""
+        if self._transport.is_closing():
+            return None
+        try:
+            descriptor = os.dup(self._socket)
+        except OSError:
+            return None
+        self._pause(True)
+        return descriptor
 
     def wake(self) -> None:
         """Ask the scheduler to process this connection's input and output in its next batch."""

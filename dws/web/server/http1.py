@@ -30,6 +30,7 @@ class Http1:
         self._current: Exchange | None = None
         self._has_more = False
         self._is_ending = False
+        self._is_lent = False
 
     # -- called by its exchanges ---------------------------------------------------------------------
 
@@ -78,6 +79,19 @@ class Http1:
     def switch(self, exchange: Exchange) -> bool:
         return self.parser.switch(exchange)
 
+    def lend_socket(self, exchange: Exchange) -> int | None:
+        """Stop reading, and return a duplicate of the socket if its next bytes continue this body."""
+        if self.unparsed or exchange.unread or self.parser.incoming is not exchange:
+            return None
+        descriptor = self._connection.lend_socket()
+        self._is_lent = descriptor is not None
+        return descriptor
+
+    def take_socket_back(self, read_bytes: int, left_bytes: int) -> None:
+        self._is_lent = False
+        self.parser.skip_body(read_bytes, left_bytes)
+        self._connection.wake()
+
     def wake(self) -> None:
         self._connection.wake()
 
@@ -93,7 +107,7 @@ class Http1:
     # -- called by the connection --------------------------------------------------------------------
 
     def room_bytes(self) -> int:
-        if self.unparsed:
+        if self.unparsed or self._is_lent:
             return 0
         if (current := self.parser.incoming) is None:
             return READ_BYTES

@@ -77,6 +77,17 @@ class RequestParser:
         self._parser.feed_data(body)
         return len(body)
 
+    def skip_body(self, size_bytes: int, left_bytes: int) -> None:
+        """Account for body bytes that were received elsewhere. `left_bytes` of the body follow them."""
+        if self.incoming is None or not size_bytes:
+            return
+        self._body_bytes += size_bytes
+        self.incoming.received_bytes += size_bytes
+        # httptools counts the body itself, so a new parser gets an artificial head with the remaining length.
+        self._parser = httptools.HttpRequestParser(self)
+        self._parser.feed_data(b"PUT / HTTP/1.1\r\ncontent-length: %d\r\n\r\n" % left_bytes)
+        self._fields = []
+
     def feed(self, data: bytes) -> bytes:
         """Parse more bytes from the client. Invalid input stops parsing and queues an error response.
 
@@ -197,7 +208,7 @@ class RequestParser:
 
     def on_headers_complete(self) -> None:
         if self.incoming is not None:
-            return  # this is the synthetic head from _without_upgrade
+            return  # this is an artificial head from `skip_body` or `_without_upgrade`
         parser, target, fields = self._parser, self._target, self._fields
         if len(target) + len(b"".join(fields)) + _OVERHEAD_BYTES * len(fields) > HEAD_MAX_BYTES:
             raise head_too_large()

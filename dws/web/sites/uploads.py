@@ -3,8 +3,8 @@
 Each process acts as an ordinary cluster client, so 201 and 204 give the same guarantees as a successful put,
 and concurrent small uploads share a batch.
 
-A body of up to one chunk is buffered, so it can be sent again if a server dies. A larger body is streamed
-with backpressure. The body is read only after the headers and preconditions have passed, so a client that
+A body of up to one chunk is buffered, so it can be sent again if a server dies. A larger body is spooled,
+or else streamed. The body is read only after the headers and preconditions have passed, so a client that
 waits for 100 Continue sends nothing unnecessarily.
 
 If a client disconnects before the response, its write never undoes later writes by other clients.
@@ -12,7 +12,8 @@ If a client disconnects before the response, its write never undoes later writes
 
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, nullcontext
+from contextlib import AbstractAsyncContextManager, closing, nullcontext
+from functools import partial
 from typing import Final
 from urllib.parse import quote
 
@@ -35,6 +36,7 @@ from dws.tenancy.history import folder_of
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.conditional import etag_matches_page, etags_of, parse_http_date
 from dws.web.base.content.reasons import internal_reason, note_fault, s3_hint
+from dws.web.base.putting import put_spooled
 from dws.web.base.transfers.resources import Transfers
 from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.server.bodies import BodyLimits, BodyReader, too_large
@@ -167,9 +169,10 @@ class UploadHandler:
                 async with review(source) if review else nullcontext():
                     copies, is_new = await self._store(head, source, condition, request)
             else:
-                async with AsyncExitStack() as stack:
-                    chunks = _reviewed(source, review, stack) if review else source
-                    stream = HashedStream(chunks, head.length, digests.append)
+                start = await anext(source) if review else b""
+                spool = partial(put_spooled, self._client.internal.runner, buffer, start)
+                async with review(start) if review else nullcontext():
+                    stream = HashedStream(_joined(start, source), head.length, digests.append, spool)
                     copies, is_new = await self._store(head, stream, condition, request)
         headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
         if not is_new:
@@ -193,11 +196,8 @@ class UploadHandler:
         return result.copies, bool(result.new) if condition == ANY else condition == ABSENT
 
 
-async def _reviewed(
-    chunks: AsyncIterator[bytes], review: _Review, stack: AsyncExitStack
-) -> AsyncIterator[bytes]:
-    await stack.enter_async_context(review(first := await anext(chunks)))
-    yield first
+async def _joined(start: bytes, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    yield start
     async for chunk in chunks:
         yield chunk
 

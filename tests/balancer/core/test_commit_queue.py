@@ -45,13 +45,18 @@ def test_latest_pending_decision_of_a_page_is_tracked_until_durable(
     decisions.check()
 
 
-def test_decided_since_is_exact_until_decisions_are_forgotten(decisions: CommitQueue) -> None:
+def test_decided_since_is_exact_until_decisions_are_forgotten(
+    decisions: CommitQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for each in (decision("/a"), decision("/b", removes=("/c",))):
         decisions.submit(each, lambda number, now: [])
     assert decisions.decided_since(["/x", "/a"], 41) and not decisions.decided_since(["/a"], 42)
     assert decisions.decided_since(["/c"], 42) and not decisions.decided_since(["/b", "/c"], 43)
     decisions.persisted(42, 1.0)
     assert decisions.decided_since(["/a"], 41)
+    decisions.forget(43)
+    assert not decisions.decided_since(["/x"], 41), "recent decisions are kept"
+    monkeypatch.setattr("dws.balancer.core.commit_queue.RECENT_NAMES", 0)
     decisions.forget(43)
     decisions.check()
     assert decisions.decided_since(["/x"], 41), "it may have been: that is forgotten"

@@ -474,7 +474,7 @@ def test_put_with_a_short_timeout_is_sent_without_waiting(busy: Program) -> None
 
 
 @pytest.mark.parametrize(
-    "page", [item("/b", condition=ABSENT), item("/b", known=False), item("/b", bytes(64 * KIB))]
+    "page", [item("/b", condition=ABSENT), item("/b", known=False), item("/b", bytes(256 * KIB))]
 )
 def test_conditional_unsized_and_large_puts_share_no_batch(page: PutItem) -> None:
     assert can_share([item("/a")]) and not can_share([item("/a"), page])

@@ -134,10 +134,13 @@ class Visit:
 
     async def _operate(self, request: S3Request) -> None:
         self.request, is_xml = request, request.method == "POST" and request.form is None
-        source: Any = await (request.body.whole(9) if is_xml else request.body.source())
-        if isinstance(source, bytes):
-            self.got += source
+        if is_xml:
+            self.got += await request.body.whole(9)
         else:
-            async for block in source.stream:
-                self.got += block
+            with request.body.upload() as body:
+                if isinstance(source := await body.source(request.body.check.size), bytes):
+                    self.got += source
+                else:
+                    async for block in source:
+                        self.got += block
         request.respond(200)

@@ -42,10 +42,10 @@ class FairThreads:
             job.add_done_callback(lambda _: kept.release())
         return await asyncio.shield(job)
 
-    def close(self) -> None:
-        """Wait for the jobs that have started."""
+    def close(self, *, wait: bool = True) -> None:
+        """Stop the threads after the jobs that have started."""
         if self._executor is not None:
-            self._executor.shutdown()
+            self._executor.shutdown(wait)
 
 
 _pools: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, FairThreads]] = WeakKeyDictionary()

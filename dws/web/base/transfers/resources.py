@@ -7,6 +7,7 @@ from typing import Final
 from dws.errors import TryAgain
 from dws.protocol.limits import KIB, UPLOADS_MAX
 from dws.runtime.memory_budget import MemoryBudget, own_budget
+from dws.web.base.transfers.fair_threads import FairThreads
 from dws.web.base.transfers.scratch import Scratch
 from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.budget import Claim, SharedBudget
@@ -21,6 +22,8 @@ FAST_S: Final = 0.25
 WRITE_TIMEOUT_S: Final = 45.0
 #: How long a queue for buffers may stand still, which it does only if the cluster or the disk has failed.
 _BUFFER_WAIT_S: Final = 120.0
+#: The threads that receive, hash and write large uploads. More than the cores, because they also sync.
+_UPLOAD_THREADS: Final = 8
 _BUSY: Final = "the server has no memory left for another transfer of this bucket; retry later"
 
 
@@ -50,6 +53,7 @@ class Transfers:
         # The gateways of other hosts, and other clients, use the same web servers.
         self.open_uploads = SharedBudget(UPLOADS_MAX // 4 // processes, _BUSY)
         self.scratch = Scratch(directory)
+        self.upload_threads = FairThreads(_UPLOAD_THREADS, "dws-upload")
         self.body_limits = BodyLimits()
         self.bodies: set[BodyReader] = set()
 
@@ -69,3 +73,4 @@ class Transfers:
 
     def close(self) -> None:
         self.scratch.close()
+        self.upload_threads.close(wait=False)

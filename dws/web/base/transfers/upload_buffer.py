@@ -4,17 +4,22 @@ A buffer is held only while the client is fast or the cluster is working, so wai
 slow the other clients are. No upload waits for a buffer while it holds another.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol, TypeVar, TypeVarTuple
 
 from dws.errors import TryAgain
 from dws.primitives.minimum_rate import MinimumRate
 from dws.protocol.limits import CHUNK_BYTES, KIB
+from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.base.transfers.resources import FAST_S, REQUEST_BYTES, Transfers
 from dws.web.base.transfers.scratch import ScratchFile
-from dws.web.server.bodies import BodyReader
+from dws.web.server.bodies import BodyReader, LentSocket
 from dws.web.server.budget import Claim
+from patterns.pieces import Chunk
+
+_Arguments = TypeVarTuple("_Arguments")
+_Result = TypeVar("_Result")
 
 #: The size of one read by an upload that has no buffer.
 _SMALL_READ_BYTES: Final = 64 * KIB
@@ -29,23 +34,35 @@ _OPEN_WAIT_S: Final = 5.0
 #: More pieces than this are joined, because each takes memory of its own, however short it is.
 _PIECES_MAX: Final = 64
 
-#: A function that removes the framing from received pieces, and verifies the body after its last piece.
-Decode = Callable[[list[bytes]], Awaitable[list[bytes]]]
+#: Pieces of at least this size are hashed in a thread, which uses another core and blocks no other request.
+_THREAD_BYTES: Final = 256 * KIB
+#: A thread reads at most this much from one socket in a turn, in blocks that stay in the processor's cache.
+_TURN_BYTES: Final = _TURN_CHUNKS * CHUNK_BYTES
+_BLOCK_BYTES: Final = 512 * KIB
+
+
+class BodyFilter(Protocol):
+    """Removes the framing from a body, and verifies the body. One thread at a time may call it."""
+
+    def feed(self, data: Chunk) -> Chunk: ...
+
+    def end(self) -> None: ...
 
 
 class UploadBuffer:
     """The part of one body that has arrived and was not yet taken. Close it when the request ends.
 
     The older bytes are in a file, and the newer ones in memory. Methods raise the errors of the reader and
-    of `decode`, and TryAgain if the process is out of memory.
+    of `check`, and TryAgain if the process is out of memory.
     """
 
     def __init__(
-        self, transfers: Transfers, reader: BodyReader, bucket: str, decode: Decode | None = None
+        self, transfers: Transfers, reader: BodyReader, bucket: str, check: BodyFilter | None = None
     ) -> None:
         self._transfers = transfers
         self._reader = reader
-        self._decode = decode
+        self._bucket = bucket
+        self._check = check
         self._small_reads = Claim(transfers.requests, 0, bucket)
         self._open_upload = Claim(transfers.open_uploads, 0, bucket)
         # As a separate owner, a bucket's uploads cannot take all buffers from its downloads.
@@ -53,7 +70,7 @@ class UploadBuffer:
         self._buffer_bytes = 2 * reader.length if 0 <= reader.length < CHUNK_BYTES else _BUFFER_BYTES
         self._file: ScratchFile | None = None
         self._file_start = 0
-        self._pieces: list[bytes] = []
+        self._pieces: list[Chunk] = []
         self._memory_bytes = self._size_bytes = 0
         self._speed = MinimumRate(FAST_S, _FAST_BYTES_S)
         self._has_ended = False
@@ -62,6 +79,14 @@ class UploadBuffer:
     @property
     def _is_slow(self) -> bool:
         return self._speed.left_s < _SMALL_READ_BYTES / _FAST_BYTES_S
+
+    @property
+    def is_drained(self) -> bool:
+        return self._has_ended and not self._size_bytes
+
+    async def in_thread(self, work: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
+        """Do some work on this body in one of the threads for uploads, when its bucket has a turn."""
+        return await self._transfers.upload_threads.run(self._bucket, work, *arguments)
 
     async def whole(self, max_bytes: int) -> bytes | None:
         """Return the body, or None if it is larger than `max_bytes`."""
@@ -96,6 +121,38 @@ class UploadBuffer:
             await self._fill(self._size_bytes + CHUNK_BYTES)
         await self._wait_for_buffer(self._buffer_bytes)
         return self._chunks()
+
+    async def save(self, write: Callable[[Chunk], None], on_saved: Callable[[], None]) -> None:
+        """Pass the body to `write` in threads, instead of reading the chunks that `source` has returned.
+
+        A thread also receives what has arrived meanwhile, if the connection allows that. It never waits for
+        the client. The body has been verified only when this returns.
+        """
+        reader = self._reader
+        while self._size_bytes:
+            await self.in_thread(write, await self._take(min(CHUNK_BYTES, self._size_bytes)))
+            on_saved()
+        while not self._has_ended:
+            while self._memory_bytes < REQUEST_BYTES and not reader.is_complete:
+                await self._make_room()
+                self._keep(await self._read(_THREAD_BYTES if reader.can_lend else CHUNK_BYTES))
+            pieces, self._pieces, self._memory_bytes, self._size_bytes = self._pieces, [], 0, 0
+            with reader.lent_socket() as socket:
+                await self.in_thread(self._pass_on, pieces, socket, write)
+            self._note_end()
+            on_saved()
+            if self._transfers.buffers.waiting:
+                self._buffer.release()
+
+    def _pass_on(
+        self, pieces: list[Chunk], socket: LentSocket | None, write: Callable[[Chunk], None]
+    ) -> None:
+        while pieces:
+            piece = pieces.pop(0)
+            write(self._check.feed(piece) if self._check else piece)
+        block = memoryview(bytearray(_BLOCK_BYTES if socket else 0))
+        while socket and socket.read_bytes < _TURN_BYTES and (piece := socket.read_into(block)):
+            write(self._check.feed(piece) if self._check else piece)
 
     def close(self) -> None:
         self._transfers.bodies.discard(self._reader)
@@ -139,6 +196,21 @@ class UploadBuffer:
             self._buffer.try_add(self._buffer_bytes)
 
     async def _receive(self, wanted_bytes: int) -> None:
+        pieces = await self._read(wanted_bytes)
+        if (check := self._check) is not None:
+            # A form's decoder may hold the whole file already, and returns it from the next call.
+            fed = map(check.feed, pieces or [b""])
+            is_small = sum(map(len, pieces)) < _THREAD_BYTES
+            pieces = list(fed) if is_small else await in_thread(self._bucket, list, fed)
+        self._note_end()
+        self._keep(pieces)
+
+    def _note_end(self) -> None:
+        self._has_ended = self._reader.is_complete
+        if self._has_ended and self._check is not None:
+            self._check.end()
+
+    async def _read(self, wanted_bytes: int) -> list[Chunk]:
         if self._buffer.amount and not self._is_slow:
             pieces = await self._read_while_fast(wanted_bytes)
         else:
@@ -148,9 +220,9 @@ class UploadBuffer:
         if any(pieces) and not (self._small_reads.amount or self._reader.has_arrived):
             # An upload that has sent nothing yet holds no bytes.
             self._small_reads.add(_SMALL_READ_BYTES)
-        if self._decode is not None:
-            pieces = await self._decode(pieces)
-        self._has_ended = self._reader.is_complete
+        return pieces
+
+    def _keep(self, pieces: list[Chunk]) -> None:
         size_bytes = sum(map(len, pieces))
         self._memory_bytes += size_bytes
         self._size_bytes += size_bytes
@@ -158,8 +230,9 @@ class UploadBuffer:
         if len(self._pieces) > _PIECES_MAX:
             self._pieces = [b"".join(self._pieces)]
 
-    async def _read_while_fast(self, wanted_bytes: int) -> list[bytes]:
-        reader, pieces = self._reader, []
+    async def _read_while_fast(self, wanted_bytes: int) -> list[Chunk]:
+        reader = self._reader
+        pieces: list[Chunk] = []
         while wanted_bytes > 0 and not (reader.is_complete or self._is_slow):
             waited_s = reader.waited_s
             # A busy event loop runs its timers before it reads, so a timeout needs a second look.
@@ -195,7 +268,7 @@ class UploadBuffer:
         if size_bytes > REQUEST_BYTES:
             await self._wait_for_buffer(max(size_bytes, self._buffer_bytes))
         self._size_bytes -= size_bytes
-        taken: list[bytes | memoryview] = []
+        taken: list[Chunk] = []
         if self._file is not None and self._file.size_bytes:
             start, end = self._file_start, min(self._file.size_bytes, self._file_start + size_bytes)
             taken.append(await self._file.read(start, end))

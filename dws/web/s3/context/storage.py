@@ -7,10 +7,11 @@ is cached for a second to save a lookup per upload, so an upload into a just-del
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final, NamedTuple
 
 from dws.client.download import LocatePages, replaced
-from dws.client.results import PutResult
+from dws.client.outbox import PutItem
 from dws.errors import NotFound
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import (
@@ -27,6 +28,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.s3.checksums import ETAG
 from dws.sdk.async_client import AsyncClient
+from dws.sdk.inputs.content_types import content_type
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.transfers import Source
 from dws.tenancy.config import ClusterConfig
@@ -34,8 +36,10 @@ from dws.tenancy.lifecycle import Candidate
 from dws.tenancy.records import ENABLED, Bucket
 from dws.web.base.content.conditional import http_date
 from dws.web.base.link import ClusterLink
+from dws.web.base.putting import put_page
 from dws.web.base.transfers.download import Download
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
+from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.web.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
@@ -51,6 +55,7 @@ RETRY_PAUSE_S: Final = 0.1
 _BUCKET_CACHE_TTL_S: Final = 1.0
 _BUCKET_CACHE_MAX: Final = 4_096
 _LOOKUP_S: Final = 10.0
+_REMOVE_TIMEOUT_S: Final = 30.0
 
 
 class StoredObject(NamedTuple):
@@ -179,8 +184,9 @@ class Storage:
     # Writes abort if the client has disconnected, so an abandoned request cannot undo a later write.
 
     async def put(
-        self, request: S3Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
-        expires: int = 0, lock: ObjectLock | None = None, late_pairs: Callable[[], Mapping[str, str]] = dict,
+        self, request: S3Request, name: str, source: Source | UploadBuffer, metadata: Metadata, *,
+        condition: int = ANY, expires: int = 0, lock: ObjectLock | None = None,
+        late_pairs: Callable[[], Mapping[str, str]] = dict,
     ) -> Written:  # fmt: skip
         """Write a page as exactly one new version.
 
@@ -188,22 +194,20 @@ class Storage:
         """
         now = time.time()
         is_object = name.startswith(f"/{request.bucket}/")
-
-        async def write(pairs: dict[str, str]) -> PutResult:
-            return await self.client.put(
-                {name: source}, conditions={name: condition}, content_types={name: metadata.content_type},
-                extras={name: lambda: {**pairs, **late_pairs()}}, modified={name: now},
-                expires={name: expires}, locks={name: lock} if lock else None,
-                is_wanted=request.exchange.is_awaited,
-            )  # fmt: skip
-
-        # The cluster skips an identical page. That would add no version and keep the old time, so that
-        # `aws s3 sync` would upload the file every time.
-        if (is_object and request.settings.versioning) or (result := await write(metadata.pairs)).skipped:
-            result = await write(metadata.pairs | {"again": repr(now)})
+        size = request.body.check.size if isinstance(source, UploadBuffer) else -1
+        # Skipping an identical page would add no version and keep the old time, so that `aws s3 sync` would
+        # upload the file every time.
+        page = PutItem(
+            name, None, size, b"", condition, metadata.content_type or content_type(name), now, expires,
+            lock=lock, is_forced=True,
+        )  # fmt: skip
+        result = await put_page(
+            self.link.runner, page, source, lambda: {**metadata.pairs, **late_pairs()},
+            request.exchange.is_awaited,
+        )  # fmt: skip
         headers = new_version_headers(request, result.version) if is_object else []
         if is_object and (rules := request.settings.lifecycle):
-            stored = Candidate(name, result.bytes, pack_extra(metadata.pairs))
+            stored = Candidate(name, page.size, pack_extra(metadata.pairs))
             headers += expiration_header(rules, stored, time.time()).items()
         return Written(now, headers)
 
@@ -217,10 +221,17 @@ class Storage:
         def sums(quote: str = "") -> dict[str, str]:
             return {ETAG: f"{quote}{check.md5.hex()}{quote}"} | check.checksums
 
-        source = await request.body.source()
-        written = await self.put(
-            request, name, source, metadata, condition=condition, expires=expires, lock=lock, late_pairs=sums
-        )
+        with request.body.upload() as body:
+            written = await self.put(
+                request,
+                name,
+                body,
+                metadata,
+                condition=condition,
+                expires=expires,
+                lock=lock,
+                late_pairs=sums,
+            )
         checksum_type = (
             [(CHECKSUM_TYPE, FULL_OBJECT)] if check.checksums and "uploadId" not in request.query else []
         )
@@ -232,8 +243,14 @@ class Storage:
         return await self.client.revise(steps, bypass_governance=bypass_governance, is_wanted=is_wanted)
 
     async def remove(self, request: S3Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
-        is_wanted = request.exchange.is_awaited
-        await self.client.remove(names, conditions=conditions, is_wanted=is_wanted)
+        runner, is_wanted = self.link.runner, request.exchange.is_awaited
+        if len(names) == 1 and not conditions:
+            join = partial(runner.coalescer.remove, is_wanted=is_wanted)
+            await runner.run_coalesced(join, names[0], _REMOVE_TIMEOUT_S)
+        else:
+            await self.client.remove(
+                names, conditions=conditions, timeout_s=_REMOVE_TIMEOUT_S, is_wanted=is_wanted
+            )
 
     async def remove_below(self, prefix: str) -> None:
         async for listing in pages_of(self.client, prefix):

@@ -1,4 +1,4 @@
-"""Server-side S3 copies. The web servers copy the bytes; the gateway reads them only for a new checksum."""
+"""Server-side S3 copies. The web servers copy a large object, which the gateway reads only for a checksum."""
 
 import asyncio
 import re
@@ -8,7 +8,9 @@ from urllib.parse import unquote, unquote_to_bytes
 
 from dws.access.principal import Action
 from dws.client.download import Replaced
-from dws.errors import SourceChanged
+from dws.client.local_reads import unlocated
+from dws.errors import NotFound, SourceChanged
+from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.protocol.messages import ANY, ObjectLock, Record, Span
 from dws.protocol.s3.checksums import ETAG
 from dws.protocol.s3.part_layout import PART_CHECKSUMS, PART_SIZES
@@ -63,10 +65,23 @@ async def copy_object(storage: Storage, request: S3Request) -> None:
         kept = (PART_SIZES, PART_CHECKSUMS) if checksums == checksums_of(source) else (PART_SIZES,)
         layout = {key: value for key, value in source.extra.items() if key in kept}
         described = metadata.plus({ETAG: etag_of(source)} | checksums | layout)
-        result = await copy(storage, request, name, whole(source), described, condition=condition, lock=lock)
+        content = whole(source) if is_by_id else await _content_of(storage, source)
+        result = await copy(storage, request, name, content, described, condition=condition, lock=lock)
         return Result(result.elements + checksum_xml(typed_checksums(checksums)), result.headers)
 
     await respond_when_done(request, "CopyObjectResult", work(), headers=headers)
+
+
+async def _content_of(storage: Storage, source: Record) -> Span | bytes:
+    """Return the bytes of a small object, whose copy can then share a commit, or else its byte range."""
+    if source.size > INLINE_MAX_BYTES:
+        return whole(source)
+    page = unlocated(source, list(storage.link.calls.directory.servers))
+    try:
+        content, _ = await storage.link.bodies.load(page, "")
+    except (NotFound, Replaced):
+        raise _source_changed() from None
+    return content
 
 
 def _directive(request: S3Request, subject: str, alternative: str = "REPLACE") -> str:
@@ -95,13 +110,13 @@ async def checksums_for(storage: Storage, source: Record, span: Span, checksum_n
 
 
 async def copy(
-    storage: Storage, request: S3Request, name: str, span: Span, metadata: Metadata, *, condition: int = ANY,
-    expires: int = 0, lock: ObjectLock | None = None,
+    storage: Storage, request: S3Request, name: str, source: Span | bytes, metadata: Metadata, *,
+    condition: int = ANY, expires: int = 0, lock: ObjectLock | None = None,
 ) -> Result:  # fmt: skip
     """Copy a byte range of an object to the page `name`, and return the S3 response."""
     try:
         at, headers = await storage.put(
-            request, name, span, metadata, condition=condition, expires=expires, lock=lock
+            request, name, source, metadata, condition=condition, expires=expires, lock=lock
         )
     except SourceChanged:
         raise _source_changed() from None

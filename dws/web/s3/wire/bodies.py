@@ -4,15 +4,13 @@ The last bytes of a body are withheld until the whole body is verified, so a cor
 `100 Continue` is sent only when the operation starts to read the body.
 """
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dws.protocol.limits import KIB, PAGE_MAX_BYTES
-from dws.sdk.inputs.sources import SizedStream
-from dws.web.base.transfers.fair_threads import in_thread
+from dws.protocol.limits import PAGE_MAX_BYTES
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
-from dws.web.base.transfers.upload_buffer import Decode, UploadBuffer
+from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.s3.wire.checksums import BodyCheck
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.xml import XML_MAX_BYTES
@@ -22,8 +20,6 @@ from dws.web.server.headers import HttpError
 
 #: Twice the maximum object size, to allow for aws-chunked framing.
 _LIMITS: Final = BodyLimits(page_max_bytes=2 * PAGE_MAX_BYTES)
-#: Blocks of at least this size are hashed in a thread, which uses another core and blocks no other request.
-_THREAD_BYTES: Final = 256 * KIB
 _CODES: Final = {400: "IncompleteBody", 408: "RequestTimeout", 413: "EntityTooLarge"}
 
 
@@ -35,7 +31,7 @@ class RawBody:
         self.has_length = "content-length" in fields or "transfer-encoding" in fields
         self.reader = BodyReader(exchange, int(fields.get("content-length", -1)), _LIMITS)
         self._transfers = transfers
-        self.bucket = bucket
+        self._bucket = bucket
         self._buffer: UploadBuffer | None = None
 
     async def next(self) -> bytes:
@@ -43,9 +39,9 @@ class RawBody:
         with _as_s3_error():
             return await self.reader.next(REQUEST_BYTES)
 
-    def buffered(self, decode: Decode) -> UploadBuffer:
+    def buffered(self, check: BodyCheck) -> UploadBuffer:
         """Return the buffer for the rest of the body."""
-        self._buffer = self._buffer or UploadBuffer(self._transfers, self.reader, self.bucket, decode)
+        self._buffer = self._buffer or UploadBuffer(self._transfers, self.reader, self._bucket, check)
         return self._buffer
 
     def close(self) -> None:
@@ -65,40 +61,17 @@ class Body:
     async def whole(self, max_bytes: int = XML_MAX_BYTES) -> bytes:
         if self.check.size <= max_bytes:
             with _as_s3_error():
-                if (data := await self._raw.buffered(self._decode).whole(max_bytes)) is not None:
+                if (data := await self._raw.buffered(self.check).whole(max_bytes)) is not None:
                     return data
         raise S3Error("MaxMessageLengthExceeded", f"request body too large (limit: {max_bytes:,} bytes)")
 
-    async def source(self) -> bytes | SizedStream:
-        """Return the request body for a write to the cluster. See `UploadBuffer.source`."""
+    @contextmanager
+    def upload(self) -> Iterator[UploadBuffer]:
+        """Provide the body for a write to the cluster."""
         if not self._raw.has_length:
             raise S3Error("MissingContentLength", "the upload requires a Content-Length header")
         with _as_s3_error():
-            source = await self._raw.buffered(self._decode).source(self.check.size)
-        return source if isinstance(source, bytes) else SizedStream(_Chunks(source), self.check.size)
-
-    async def _decode(self, pieces: list[bytes]) -> list[bytes]:
-        # A form's decoder may hold the whole file already, and returns it from the next call.
-        pieces = pieces or [b""]
-        is_small = sum(map(len, pieces)) < _THREAD_BYTES
-        decoded = self._feed(pieces) if is_small else await in_thread(self._raw.bucket, self._feed, pieces)
-        if self._raw.reader.is_complete:
-            self.check.end()
-        return decoded
-
-    def _feed(self, pieces: list[bytes]) -> list[bytes]:
-        return [self.check.feed(piece) for piece in pieces]
-
-
-class _Chunks(AsyncIterator[bytes]):
-    """A body's chunks with S3's errors. A generator would hold on to one chunk until the next has arrived."""
-
-    def __init__(self, chunks: AsyncIterator[bytes]) -> None:
-        self._chunks = chunks
-
-    async def __anext__(self) -> bytes:
-        with _as_s3_error():
-            return await anext(self._chunks)
+            yield self._raw.buffered(self.check)
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from dws.protocol.s3.checksums import ALGORITHMS, CHECKSUM_PREFIX, Hash
 from dws.web.s3.wire import xml
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, SignatureChain
+from patterns.pieces import Chunk
 
 CHECKSUM_ALGORITHM: Final = f"{CHECKSUM_PREFIX}algorithm"
 SDK_ALGORITHM: Final = "x-amz-sdk-checksum-algorithm"
@@ -210,10 +211,10 @@ class BodyCheck:
         """Add a checksum to `checksums`, even if the client sent none. Call this before reading the body."""
         self._checksums[name] = self._hash(name)
 
-    def feed(self, data: bytes) -> bytes:
+    def feed(self, data: Chunk) -> Chunk:
         """Hash body data and return it without aws-chunked framing. It is verified only at the body's end."""
         if self._decoder is not None:
-            data = self._decoder.feed(data)
+            data = self._decoder.feed(bytes(data))
         self.decoded_bytes += len(data)
         if 0 <= self.size < self.decoded_bytes:
             raise S3Error("IncompleteBody", f"the body is longer than the declared {self.size:,} bytes")
