@@ -285,6 +285,7 @@ def _serve(settings: WebServerSettings, host: str, lifecycle: StoreLifecycle) ->
         set_aside_bytes=config.set_aside_bytes,
         lock=lifecycle.lock,
         is_checked=not lifecycle.needs_full_check,
+        is_shared=settings.http.port >= 0,
     )
     store.damaged += [Dropped(name, version) for name, version in lifecycle.lost]
     try:

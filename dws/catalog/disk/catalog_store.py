@@ -1,11 +1,11 @@
 """A balancer's catalog (its page metadata) on disk, implemented with LMDB and a write-ahead journal.
 
 An LMDB commit writes about ten scattered disk pages and syncs twice. Catalog updates (decisions) are
-therefore made durable in the journal first, and copied to LMDB in bulk: with a checkpoint, when the writer is
-idle, when the journal is full, and on close. Opening the catalog after a crash replays the journal.
+therefore made durable in the journal first, and copied to LMDB in bulk: with a checkpoint, when the journal
+is full, and on close. Opening the catalog after a crash replays the journal.
 
 A running balancer applies each decision to its own overlay, and hands the changed rows back as a checkpoint.
-Without a balancer, the store applies the decisions itself, through the same code.
+Without a balancer, the store applies the decisions itself, through the same code, and also when idle.
 """
 
 import logging
@@ -51,6 +51,7 @@ from dws.runtime.files.store_directory import (
     refuse_foreign,
     sync_directory,
 )
+from dws.stores.checkpoint_pace import CheckpointPace
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 from dws.stores.preallocation import Preallocation, is_out_of_space
 from dws.stores.shrinking import SETTLE_S, Shrinker
@@ -61,7 +62,7 @@ FORGET_FACTOR: Final = 4
 _FORGOTTEN_AT_ONCE: Final = 1000
 #: A larger commit bypasses the journal and gets its own LMDB transaction.
 _JOURNAL_RECORD_MAX_BYTES: Final = 64 * KIB
-#: The journal is copied to LMDB after this long without a commit, unless a checkpoint has done so.
+#: Without a balancer's checkpoints, the journal is copied to LMDB after this long without a commit.
 _IDLE_S: Final = 0.5
 #: Without a balancer, the store applies its decisions to the entries when they have reached this size.
 _UNAPPLIED_MAX_BYTES: Final = 64 * KIB
@@ -194,7 +195,7 @@ class LmdbCatalogStore:
         # Opening reads no entry, so that --rebuild can get the header of a damaged catalog.
         self.awaits_checkpoints = True
         self.commits = 0
-        self._unapplied_bytes = 0
+        self._unapplied_bytes, self._pace = 0, CheckpointPace()
         self._committed_at = 0.0
         make_directory(path)
         with ExitStack() as undo:
@@ -325,7 +326,7 @@ class LmdbCatalogStore:
     def rest(self) -> float | None:
         """Copy the catalog's write-ahead journal to LMDB once no commit has come for a while. Return the
         seconds to wait before calling again, or None to wait for the next commit. Raises like `commit`."""
-        if not self._pending.groups or self._failure is not None:
+        if self.awaits_checkpoints or not self._pending.groups or self._failure is not None:
             return None
         wait_s = self._committed_at + _IDLE_S - time.monotonic()
         if wait_s > 0:
@@ -478,6 +479,7 @@ class LmdbCatalogStore:
     def _take_checkpoint(self, header: Header, checkpoint: Checkpoint) -> None:
         header.take_checkpoint(checkpoint)
         self._unapplied_bytes = 0
+        self._pace.written()
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
         """Durably record a balancer startup and return the catalog's header. A new catalog gets a cluster id

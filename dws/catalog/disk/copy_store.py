@@ -1,5 +1,6 @@
 """The copy of the catalog on a host without a balancer, from which a recovery can start."""
 
+import time
 from collections.abc import Sequence
 from contextlib import closing
 from functools import cache
@@ -22,6 +23,8 @@ from dws.tenancy.records import ROOT
 
 #: This file makes a balancer start with closed folders, because it may lack the changes of lost balancers.
 CLOSURE_REQUEST: Final = "close-folders"
+#: The approximate size of a decision that writes one page.
+_CHANGE_BYTES: Final = 300
 
 
 class CopyStore(SharedLmdbCatalogStore):
@@ -29,13 +32,15 @@ class CopyStore(SharedLmdbCatalogStore):
 
     def follow(self, entries: Sequence[LogEntry], horizon: Horizon | None) -> None:
         """Durably apply the entries that follow `head`, all or none. Raises like `commit`."""
-        if not (entries or self._unapplied_bytes) and horizon in (None, self._horizon()):
+        pending, now = self._unapplied_bytes / _CHANGE_BYTES, time.monotonic()
+        is_due = pending > 0 and now >= self._pace.due_at(pending, now)
+        if not (entries or is_due) and horizon in (None, self._horizon()):
             return
         with self._writing([decision for entry in entries for decision in entry.decisions]) as header:
             head = self._apply_entries(header, entries)
             if horizon is not None:
                 header.fields.horizon = horizon
-            if not entries and self._unapplied_bytes:
+            if is_due and not entries:
                 # The host's gateway reads only the changes that have reached the tables.
                 header.flush()
                 self._take_checkpoint(header, replayed(header.rows).checkpoint())

@@ -18,11 +18,14 @@ from dws.catalog.tables import OVERLAY_BYTES, ScratchTables, Tables
 from dws.errors import Full
 from dws.nodes.catalog.event_gate import EventGate, Message
 from dws.nodes.catalog.read_ahead import ReadAhead
+from dws.stores.checkpoint_pace import CheckpointPace
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.writer import Writer
 
-#: Changes are written this soon, because a web server can repeat only its latest ones after a restart.
+#: A burst is written this often, because a web server can repeat only its latest changes after a restart.
 _CHECKPOINT_S: Final = 0.25
+#: The approximate number of rows that a write of one page changes.
+_ROWS_PER_CHANGE: Final = 4
 _SCRATCH_NAME: Final = "catalog-recorded.mdb"
 
 
@@ -44,6 +47,7 @@ class WorkingCatalog:
         self._unwritten: Checkpoint | None = None
         self._decision = self.catalog.totals.decision
         self._due_at = 0.0
+        self._pace = CheckpointPace()
         self._scratch: CatalogFile | None = None
 
     def attend(self, context: "zmq.Context[zmq.Socket[bytes]]", reactor: Reactor) -> None:
@@ -78,6 +82,7 @@ class WorkingCatalog:
         if self._store.awaits_checkpoints and self._is_due(now):
             self._unwritten = self.catalog.checkpoint()
             self._decision, self._due_at = self._unwritten.decision, now + _CHECKPOINT_S
+            self._pace.written()
         # A leader shows a decision as soon as etcd has it, which may be before its own store does.
         if self._unwritten is not None and self._unwritten.decision <= self._store.decision:
             if self._writer is None or not self._writer.submit("", self._unwritten, 1):
@@ -96,10 +101,13 @@ class WorkingCatalog:
 
     def _is_due(self, now: float) -> bool:
         tables = self.catalog.tables
-        if tables.is_frozen or not (tables.changes or self.catalog.totals.decision != self._decision):
+        decisions = self.catalog.totals.decision - self._decision
+        if tables.is_frozen or not (tables.changes or decisions):
             return False
+        pending = max(decisions, len(tables.changes) / _ROWS_PER_CHANGE)
+        is_time = now >= max(self._due_at, self._pace.due_at(pending, now))
         # On a full disk, writes are admitted by the room in the file, which must therefore be up to date.
-        return now >= self._due_at or tables.size_bytes >= OVERLAY_BYTES or self._store.is_short
+        return is_time or tables.size_bytes >= OVERLAY_BYTES or self._store.is_short
 
     def _renew_view(self) -> None:
         if self._seen_commits != self._store.commits:

@@ -37,7 +37,7 @@ class FrameMetadata(Struct, array_like=True):
 
 
 encode_entry = msgspec.msgpack.encode
-_decode = msgspec.msgpack.Decoder(FrameMetadata).decode
+decode_entry = msgspec.msgpack.Decoder(FrameMetadata).decode
 #: The exceptions that reading the pages of a damaged frame can raise.
 UNREADABLE_FRAME: Final = (OSError, *MalformedMessage)
 
@@ -58,7 +58,7 @@ class PageLocation(NamedTuple):
 
 def statements_in(frame: Frame) -> Iterator[PageLocation]:
     """Yield the page locations and deletions that one commit records, in order."""
-    entry = _decode(frame.metadata)
+    entry = decode_entry(frame.metadata)
     return _statements(frame, entry, [decode_change(raw) for raw in entry.changes])
 
 
@@ -78,7 +78,7 @@ def replay_frame(
 
     `read` returns the content of a page, given its extent. Raises msgspec.DecodeError or IndexDamaged.
     """
-    entry = _decode(frame.metadata)
+    entry = decode_entry(frame.metadata)
     changes = [decode_change(raw) for raw in entry.changes]
     for page in _statements(frame, entry, changes):
         key = record_key_of(page.key)

@@ -41,6 +41,7 @@ from dws.runtime.files.store_directory import (
     refuse_foreign,
     sync_directory,
 )
+from dws.stores.checkpoint_pace import CheckpointPace
 from dws.stores.interface import (
     GOOD,
     Blob,
@@ -74,15 +75,15 @@ from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreP
 from dws.stores.pages.quarantine import Quarantine, Steps
 from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
 from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
-from dws.stores.pages.staged_files import Gap, StagedFiles
+from dws.stores.pages.staged_files import STAGING_NAME, Gap, StagedFiles
 from dws.stores.preallocation import Preallocation, is_out_of_space
 from dws.stores.shared_parts import SHARED_PARTS_NAME
 from dws.stores.shrinking import Shrinker
 
 _log = logging.getLogger("dws.store")
 
-#: The index is checkpointed after this many pending page updates, or after this long. That limits the replay
-#: after a crash, and the delay until other processes see a commit.
+#: A busy writer checkpoints the index after this many pending page updates, or after this long. That limits
+#: the replay after a crash, and the delay until other processes see a commit.
 _PENDING_MAX: Final = 10_000
 _CHECKPOINT_S: Final = 1.0
 #: The compaction budget of each commit: a fixed number of bytes, plus a multiple of the bytes it deletes.
@@ -204,11 +205,13 @@ class LmdbPageStore(PageReader):
         lock: DirectoryLock | None = None,
         clock: Callable[[], float] = time.monotonic,
         is_checked: bool = True,
+        is_shared: bool = False,
     ) -> None:
         """Open or create the store. The three size limits may differ from one open to the next.
 
         `quota_bytes` limits stored and staged page content, `set_aside_bytes` the quarantine, and `map_bytes`
         the LMDB index file. If the caller already holds the directory's `lock`, it passes it and keeps it.
+        Pass `is_shared` if an HTTP process serves the store, so that the index gets every commit promptly.
 
         Raises Refused (in use, or not a store), ConfigError (no map), OSError, lmdb.Error or SyncFailed.
         """
@@ -222,6 +225,7 @@ class LmdbPageStore(PageReader):
         self._failure: BaseException | None = None
         self._clock = clock
         self._written_at = self._committed_at = clock()
+        self._pace, self._is_shared = CheckpointPace(), is_shared
         # The error of the last index checkpoint, or empty if it succeeded.
         self._index_error = ""
         self.is_disk_full = False
@@ -248,7 +252,7 @@ class LmdbPageStore(PageReader):
             super().__init__(environment, open_tables(environment), PageFiles(path / "pages"), segments)
             self._segment_log = segments
             self._frame_scrub = segments.scrub(clock)
-            self._staged = StagedFiles(path / "staging")
+            self._staged = StagedFiles(path / STAGING_NAME)
             self.quarantine = Quarantine(path / "quarantine", set_aside_bytes)
             reserve = ControlReserve(path / RESERVE_NAME, segments)
             self._preallocation = Preallocation(
@@ -375,7 +379,7 @@ class LmdbPageStore(PageReader):
             return _IDLE_S
         if self._written_end == self._segment_log.end:
             return self._reconcile_while_idle()
-        wait_s = self._committed_at + _IDLE_S - self._clock()
+        wait_s = self._checkpoint_at(self._committed_at + _IDLE_S) - self._clock()
         if wait_s <= 0:
             self._checkpoint()
             return _IDLE_S if self._index_error or self._reconciled < MANIFEST_BUCKETS else None
@@ -478,17 +482,30 @@ class LmdbPageStore(PageReader):
         return [self._transact([op])[0] for op in ops]
 
     def _checkpoint_if_due(self) -> None:
-        pending = len(self._pending.places) + len(self._pending.lists)
-        if pending >= _PENDING_MAX or self._clock() >= self._written_at + _CHECKPOINT_S:
+        if self._clock() >= self._checkpoint_at(self._written_at + _CHECKPOINT_S):
             self._checkpoint()
+
+    def _checkpoint_at(self, earliest: float) -> float:
+        """Return the time of the next checkpoint. It is `earliest` in a burst, or if work waits for it."""
+        log, pending = self._segment_log, len(self._pending.places) + len(self._pending.lists)
+        if pending >= _PENDING_MAX:
+            return self._written_at
+        if (due_at := self._pace.due_at(pending, self._clock())) <= earliest:
+            return earliest
+        needs_space = self.is_disk_full or self._index_error or self._unused_segments()
+        needs_repair = log.damaged or log.outdated or self._reconciled < MANIFEST_BUCKETS
+        return earliest if self._is_shared or self._pending.inline or needs_space or needs_repair else due_at
+
+    def _unused_segments(self) -> set[int]:
+        log = self._segment_log
+        unused = log.sizes.keys() - self._live.by_segment.keys() - {log.end.segment}
+        return unused - (self._pinned - log.damaged)
 
     def _checkpoint(self) -> None:
         """Write pending index updates to LMDB, then delete the segment files that hold only deleted pages."""
         if not self._write_index():
             return
-        log = self._segment_log
-        unused = log.sizes.keys() - self._live.by_segment.keys() - {log.end.segment}
-        if [each for each in sorted(unused - (self._pinned - log.damaged)) if self._retire(each)]:
+        if [each for each in sorted(self._unused_segments()) if self._retire(each)]:
             self._pinned.clear()
             self._write_index()
         self._preallocation.refill()
@@ -545,6 +562,7 @@ class LmdbPageStore(PageReader):
             self._index_error = str(error)
             return False
         self._index_error = ""
+        self._pace.written()
         self._shrinker.note(self._pending.written_rows())
         self._pending, self._written_end = IndexView(self._environment, tables), end
         return True

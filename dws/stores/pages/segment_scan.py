@@ -22,7 +22,7 @@ from dws.runtime.spill import Sorter
 from dws.stores.interface import Identity
 from dws.stores.pages.page_files import page_path
 from dws.stores.pages.page_layout import FileSlice, read_range, slices_of
-from dws.stores.pages.page_log import PageLocation, statements_in
+from dws.stores.pages.page_log import PageLocation, decode_entry, statements_in
 from dws.stores.pages.page_tables import (
     CHECKSUM_BYTES,
     decode_identity,
@@ -32,7 +32,14 @@ from dws.stores.pages.page_tables import (
     record_key,
     record_key_of,
 )
-from dws.stores.pages.segments import EXTENT_BYTES, POSITION_BYTES, SegmentReader, sizes_in, unpack_extent
+from dws.stores.pages.segments import (
+    EXTENT_BYTES,
+    POSITION_BYTES,
+    RecentFrames,
+    SegmentReader,
+    sizes_in,
+    unpack_extent,
+)
 
 _log = logging.getLogger("dws.store")
 
@@ -127,8 +134,11 @@ def readable_pages(store: Path) -> Iterator[StoredPage]:
 
 
 def identity_in(index: Path) -> Identity | None:
-    """Return the newest identity that can be found in a damaged index file."""
-    found = _values_in(index, b"identity", decode_identity)
+    """Return the newest identity in a damaged index file, or in the notes of the commits that it lacks."""
+    found = list(_values_in(index, b"identity", decode_identity))
+    servers = {it.server for it in found}
+    noted = filter(None, (decode_entry(metadata).identity for *_, metadata in RecentFrames(index.parent)))
+    found += [it for it in map(decode_identity, noted) if it.server in servers]
     return max(found, key=attrgetter("incarnation", "start_epoch", "decision"), default=None)
 
 

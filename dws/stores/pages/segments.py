@@ -127,13 +127,16 @@ class RecentFrames:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def __iter__(self) -> Iterator[tuple[int, int, bytes]]:
-        """Yield the arguments of each `add`. The caller must verify them, and skip those of older frames."""
+    def __iter__(self) -> Iterator[tuple[int, int, bytes, bytes]]:
+        """Yield the segment, offset, header and metadata in each valid note. Some may be of older frames."""
         content, at = content_of(self._path) or b"", 0
         while at + _NOTE.size <= len(content):
             segment, offset, length = _NOTE.unpack_from(content, at)
             at += _NOTE.size + length
-            yield segment, offset, content[at - length : at]
+            description = content[at - length : at]
+            front, metadata = description[:_FRONT_BYTES], description[_FRONT_BYTES:]
+            if front[-_FIELD_BYTES:] == _metadata_digest(segment, offset, front[:-_FIELD_BYTES], metadata):
+                yield segment, offset, front, metadata
 
 
 class FramePosition(NamedTuple):
@@ -559,11 +562,8 @@ class Segments(SegmentReader):
     def _restore_recent(self, start: FramePosition) -> Iterator[bytes]:
         """Repair the frames from `start` on with their copies in `recent-frames`, and yield the headers."""
         found_sizes = dict(self.sizes)
-        for segment, offset, description in self.recent:
-            front, metadata = description[:_FRONT_BYTES], description[_FRONT_BYTES:]
+        for segment, offset, front, metadata in self.recent:
             if (segment, offset) < start[:2] or offset >= found_sizes.get(segment, 0):
-                continue
-            if front[-_FIELD_BYTES:] != _metadata_digest(segment, offset, front[:-_FIELD_BYTES], metadata):
                 continue
             with self.path(segment).open("r+b", buffering=0) as file:
                 if _read_frame(file, segment, offset) is None:

@@ -19,6 +19,7 @@ from dws.nodes.catalog import event_gate, read_ahead, working_catalog
 from dws.nodes.catalog.read_ahead import StepBudget
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.protocol.messages import Locate, ManifestPage, Stat, Status
+from dws.stores.checkpoint_pace import QUIET_S
 from patterns.zeromq.reactor import Reactor
 from tests.catalog.disk.decisions import decision, loaded, record
 from tests.catalog.disk.test_catalog_store import as_after_a_crash
@@ -96,8 +97,13 @@ def node(tmp_path, monkeypatch):
 
 
 def test_crash_at_any_step_of_a_checkpoint_loses_no_decision(node, tmp_path):
-    times = count()
-    steps = [node.decide, lambda: node.working.on_round(next(times)), node.decide, node.finish_checkpoint]
+    times = count(0, QUIET_S)
+
+    def begin_checkpoint():
+        node.working.on_round(next(times))
+        node.working.on_round(next(times))
+
+    steps = [node.decide, begin_checkpoint, node.decide, node.finish_checkpoint]
     for index, step in enumerate([*steps, node.decide, lambda: loaded(node.store), *steps]):
         step()
         last = node.store.decision
@@ -134,6 +140,23 @@ def test_checkpoint_begins_early_only_if_the_overlay_is_full(node, monkeypatch):
     assert not node.catalog.tables.is_frozen, "an idle catalog writes nothing"
 
 
+@pytest.mark.parametrize(
+    ("gap_s", "decisions", "checkpoints", "lag_s"), [(1.0, 100, 6, QUIET_S + 1), (0.01, 60, 4, 0.3)]
+)
+def test_occasional_decisions_share_a_checkpoint_but_a_burst_is_written_promptly(
+    node, gap_s, decisions, checkpoints, lag_s
+):
+    commits = node.store.commits
+    for step in range(decisions + round(lag_s / gap_s)):
+        if step < decisions:
+            node.decide()
+        node.working.on_round(step * gap_s)
+        if node.catalog.tables.is_frozen:
+            node.finish_checkpoint()
+        assert node.store.rest() is None, "the journal needs no transaction of its own"
+    assert (node.checkpointed(), node.store.commits - commits) == (decisions, checkpoints)
+
+
 def test_nothing_waits_while_the_rows_are_in_memory(node):
     assert all(node.gate.admit(event) is event for event in (SMALL, LARGE, REPORT))
     assert node.gate.wake_at() == inf and not node.gate.may_delay(Locate(["/a"]))
@@ -161,6 +184,7 @@ def test_reports_wait_while_the_overlay_is_full_and_a_checkpoint_is_slow(node, m
         node.working.on_round(now)
     assert node.gate.admit(REPORT) is None and node.gate.admit(SMALL) is SMALL and not node.released()
     node.finish_checkpoint()
+    monkeypatch.setattr(working_catalog, "OVERLAY_BYTES", 1)
     node.working.on_round(2.0)
     assert node.released() == [REPORT]
 
