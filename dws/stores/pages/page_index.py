@@ -8,6 +8,7 @@ Readers check memory first, then LMDB. Updates leave memory only after they are 
 replaced rather than cleared, so a reader that holds the old one misses nothing.
 """
 
+from array import array
 from collections.abc import Iterable, Iterator
 from copy import copy
 from typing import Final, NamedTuple
@@ -129,9 +130,9 @@ class IndexCounters(NamedTuple):
 
     state: StoreState
     oldest: int
-    #: The sizes of the log's entries since the store was opened. LMDB gives a value's size only after reading
-    #: all of the value, block by block, and an entry that is old enough to trim is rarely in the cache.
-    log_sizes: tuple[int, ...] = ()
+    #: The packed sizes of the log's entries since the store was opened. LMDB gives a value's size only after
+    #: reading all of the value, and an entry that is old enough to trim is rarely in the cache.
+    log_sizes: bytes = b""
 
 
 class Edits:
@@ -142,7 +143,7 @@ class Edits:
         counters: IndexCounters, live: LiveBytes,
     ) -> None:  # fmt: skip
         state, self._oldest, log_sizes = counters
-        self._log_sizes = list(log_sizes)
+        self._log_sizes = array("I", log_sizes)
         # Used only to read the part of the index that is in LMDB.
         self.txn = txn
         self.tables = tables
@@ -244,7 +245,7 @@ class Edits:
         """Continue after change `number`. If changes are missing, empty the log, which must have no gaps."""
         if number != self.number:
             self._mine.changes |= dict.fromkeys(map(change_key, range(self._oldest, self.number + 1)))
-            self.number, self._oldest, self._log_bytes, self._log_sizes = number, number + 1, 0, []
+            self.number, self._oldest, self._log_bytes, self._log_sizes = number, number + 1, 0, array("I")
 
     def log(self, encoded: bytes) -> None:
         """Append an encoded entry to the store's log of added and deleted pages."""
@@ -292,7 +293,7 @@ class Edits:
         for segment, size in self._growth.items():
             self._live.add(segment, size)
         state = StoreState(self.number, self._pages, self._bytes, self._log_bytes, tuple(self._sums))
-        return IndexCounters(state, self._oldest, tuple(self._log_sizes))
+        return IndexCounters(state, self._oldest, self._log_sizes.tobytes())
 
     def _trim_log(self) -> None:
         """Trim the log of added and deleted pages to its size limits, always keeping the newest entry."""

@@ -260,7 +260,8 @@ class LmdbPageStore(PageReader):
             )
             self._shrinker = Shrinker(self._preallocation, open_index, self._adopt, clock)
             self._recover(random_bytes)
-            self._staged.shared.load(path / SHARED_PARTS_NAME, self._size_of)
+            self._shared_parts_file = path / SHARED_PARTS_NAME
+            self._staged.shared.load(self._shared_parts_file, self._size_of)
             compactor = Compactor(
                 segments, self._live, lambda: (key for key, _ in self._items("records")), self.note_damage
             )
@@ -474,7 +475,7 @@ class LmdbPageStore(PageReader):
                 # would consider a page damaged if its file were gone.
                 self._checkpoint()
             txn.finish()
-            self._staged.shared.save(self.path / SHARED_PARTS_NAME)
+            self._staged.shared.save(self._shared_parts_file)
             self._refusals.written(self._counters.state.bytes - before_bytes)
             return results
         if len(ops) == 1 and not (_may_use_reserve(ops[0]) and self._parts.reserve.use()):
