@@ -10,8 +10,8 @@ import os
 import secrets
 import shutil
 import threading
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from io import FileIO
 from pathlib import Path
 from typing import Final
@@ -21,9 +21,10 @@ from dws.errors import Full, OverBound, TryAgain
 from dws.protocol.limits import CHUNK_BYTES, PAGE_MAX_BYTES, SPOOL_NUMBER_MIN
 from dws.protocol.messages import SpoolFile
 from dws.protocol.page_hash import PageHash
-from dws.runtime.files.store_directory import DISK_RESERVE_BYTES, OUT_OF_SPACE
+from dws.runtime.files.store_directory import DISK_RESERVE_BYTES, OUT_OF_SPACE, SyncFailed
 from dws.runtime.log_format import LimitedLog
 from dws.stores.disk.page_cache import read_cached
+from dws.stores.disk.syncs import Syncs
 from dws.stores.pages.block_checksums import BlockChecksums
 from dws.stores.pages.staged_files import STAGING_NAME, SYNC_EVERY_BYTES, start_writeback
 from patterns.pieces import Chunk
@@ -45,6 +46,7 @@ class Spool(SpoolSource):
         self._checksums = BlockChecksums()
         self._file: FileIO | None = None
         self._name = Path()
+        self._syncs = Syncs()
         self._loads: dict[int, asyncio.Future[bytes]] = {}
         self._lock = threading.Lock()  # the thread of a cancelled upload may still be running
         self._is_closed = False
@@ -68,12 +70,8 @@ class Spool(SpoolSource):
             raise OverBound(f"page is too large (limit: {PAGE_MAX_BYTES:,} bytes)")
         self.hash.update(data)
         self._checksums.add(data)
-        try:
-            with self._lock:
-                self._append(self._fileno(), data)
-        except OSError as error:
-            kind = Full if error.errno in OUT_OF_SPACE else TryAgain
-            raise kind(f"cannot write the upload to this host's disk: {error.strerror}") from error
+        with self._lock, _as_dws_error():
+            self._append(self._fileno(), data)
         self.size_bytes += len(data)
 
     def _append(self, descriptor: int, data: Chunk) -> None:
@@ -84,12 +82,17 @@ class Spool(SpoolSource):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         # As in the server's own staged files, little must be left for the sync of the commit.
         if self.is_stored_there and start // SYNC_EVERY_BYTES < end // SYNC_EVERY_BYTES:
-            os.fdatasync(descriptor)
+            self._syncs.begin_file(descriptor, self._name, SYNC_EVERY_BYTES)
         elif self.is_stored_there and ends_chunk:
             start_writeback(descriptor)
 
     def complete(self) -> SpoolFile:
-        """Give the file its name. If that fails, the server reports it, and is then sent the content."""
+        """Give the file its name. If that fails, the server reports it, and is then sent the content.
+
+        Raises like `write`, because the server's sync cannot report an error that an earlier one has seen.
+        """
+        with self._lock, _as_dws_error():
+            self._syncs.wait()
         with self._lock, suppress(OSError):
             # Python follows the link in /proc only if it gets a descriptor, which the absolute path ignores.
             os.link(f"/proc/self/fd/{self._fileno()}", self._name, src_dir_fd=self._fileno())
@@ -124,6 +127,18 @@ class Spool(SpoolSource):
         """Delete the file, unless the web server has taken it. This may wait for the disk."""
         with self._lock:
             file, self._file, self._is_closed = self._file, None, True
+            self._syncs.close()
             if file is not None:
                 with closing(file):
                     self._name.unlink(missing_ok=True)
+
+
+@contextmanager
+def _as_dws_error() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        kind = Full if error.errno in OUT_OF_SPACE else TryAgain
+        raise kind(f"cannot write the upload to this host's disk: {error.strerror}") from error
+    except SyncFailed as error:
+        raise TryAgain("this host's disk has failed to sync the upload; send it again") from error
