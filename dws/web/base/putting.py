@@ -39,13 +39,13 @@ async def put_page(
     `extra` returns the user metadata once the content has been read. Raises the errors of a body too.
     """
     if isinstance(body := source, UploadBuffer):
-        content = await body.source(page.size)
-        start = content if isinstance(content, bytes) else b""
-        source = content if isinstance(content, bytes) else SizedStream(content, page.size)
-        is_large = not isinstance(content, bytes) or len(content) > INLINE_MAX_BYTES
-        page.size = len(start) or page.size
-        if is_large and (result := await put_spooled(runner, body, start, page, is_wanted, extra)):
+        await body.prepare(page.size)
+        page.size = body.whole_bytes or page.size
+        is_large = body.whole_bytes is None or body.whole_bytes > INLINE_MAX_BYTES
+        if is_large and (result := await put_spooled(runner, body, b"", page, is_wanted, extra)):
             return result
+        content = await body.content()
+        source = content if isinstance(content, bytes) else SizedStream(content, page.size)
     assert not isinstance(source, UploadBuffer)
     [read] = await items_of(runner, {page.name: source}, ExitStack(), has_expiry=False)
     page.source, page.size, page.digest = read.source, read.size, read.digest
@@ -83,9 +83,8 @@ async def put_spooled(
         data = calls.data_directory(spool.server or 0)
         if data is None or not await in_thread(spool.open, data, start):
             return None
-        if not body.is_drained:
-            await runner.during(put, body.save(spool.write, nudge))
-            runner.raise_if_failed(put)
+        await runner.during(put, body.save(spool.write, nudge))
+        runner.raise_if_failed(put)
         file = await in_thread(spool.complete)
         item.packed_extra = pack_extra(extra()) if extra else item.packed_extra
         item.size, item.digest, spool.file = spool.size_bytes, spool.hash.digest(), file

@@ -80,10 +80,6 @@ class UploadBuffer:
     def _is_slow(self) -> bool:
         return self._speed.left_s < _SMALL_READ_BYTES / _FAST_BYTES_S
 
-    @property
-    def is_drained(self) -> bool:
-        return self._has_ended and not self._size_bytes
-
     async def in_thread(self, work: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
         """Do some work on this body in one of the threads for uploads, when its bucket has a turn."""
         return await self._transfers.upload_threads.run(self._bucket, work, *arguments)
@@ -94,24 +90,42 @@ class UploadBuffer:
         return await self._take(self._size_bytes) if self._size_bytes <= max_bytes else None
 
     async def source(self, size_bytes: int = -1) -> bytes | AsyncIterator[bytes]:
-        """Return the body for a put: as bytes up to CHUNK_BYTES, and otherwise as its chunks.
+        """Return the body for a put. `size_bytes` is the declared size of the content, if there is one."""
+        await self.prepare(size_bytes)
+        return await self.content()
 
-        Bytes can be batched with other writes, and sent again if a web server fails. `size_bytes` is the
-        declared size of the content, if there is one.
-        """
+    async def prepare(self, size_bytes: int) -> None:
+        """Receive until a put may start. Until then, the cluster holds nothing for it."""
         if self._reader.awaits_continue and size_bytes > CHUNK_BYTES:
             self._small_reads.add(_SMALL_READ_BYTES)
             # Waiting costs the least now, while neither this process nor the cluster holds any bytes.
             await self._wait_for_buffer(self._buffer_bytes)
             if self._may_start():
                 # The put starts first, so that a full bucket is reported before the client sends anything.
-                return self._chunks()
-        body = await self.whole(CHUNK_BYTES)
-        return await self.chunks() if body is None else body
+                return
+        await self._fill(CHUNK_BYTES)
+        if self._size_bytes > CHUNK_BYTES:
+            await self._wait_for_turn()
+
+    @property
+    def whole_bytes(self) -> int | None:
+        """The size of a prepared body that is all here and at most one chunk, or else None."""
+        return self._size_bytes if self._has_ended and self._size_bytes <= CHUNK_BYTES else None
+
+    async def content(self) -> bytes | AsyncIterator[bytes]:
+        """Return a prepared body as bytes if it is whole, and otherwise as its chunks.
+
+        Bytes can be batched with other writes, and sent again if a web server fails.
+        """
+        return self._chunks() if self.whole_bytes is None else await self._take(self._size_bytes)
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Return the body's chunks once a put may start. Until then, the cluster holds nothing for it."""
+        """Return the body's chunks once a put may start."""
         await self._fill(CHUNK_BYTES)
+        await self._wait_for_turn()
+        return self._chunks()
+
+    async def _wait_for_turn(self) -> None:
         if not self._may_start() and self._reader.waited_s < FAST_S and await self._spill():
             # A fast client would soon fill the temporary space.
             self._buffer.release()
@@ -120,10 +134,9 @@ class UploadBuffer:
         while not self._may_start():
             await self._fill(self._size_bytes + CHUNK_BYTES)
         await self._wait_for_buffer(self._buffer_bytes)
-        return self._chunks()
 
     async def save(self, write: Callable[[Chunk], None], on_saved: Callable[[], None]) -> None:
-        """Pass the body to `write` in threads, instead of reading the chunks that `source` has returned.
+        """Pass what is left of a prepared body to `write`, in threads.
 
         A thread also receives what has arrived meanwhile, if the connection allows that. It never waits for
         the client. The body has been verified only when this returns.
@@ -143,6 +156,9 @@ class UploadBuffer:
             on_saved()
             if self._transfers.buffers.waiting:
                 self._buffer.release()
+        # While the disk syncs, other uploads can arrive.
+        if self._open_upload.amount or self._open_upload.try_add(1):
+            self._buffer.release()
 
     def _pass_on(
         self, pieces: list[Chunk], socket: LentSocket | None, write: Callable[[Chunk], None]
