@@ -68,7 +68,9 @@ def _type(node: ast.expr, known: Collection[str]) -> str:
     match node:
         case ast.Constant(None):
             return "nil"
-        case ast.Name(name) | ast.Constant(str(name)):
+        case ast.Constant(str(quoted)):
+            return _type(ast.parse(quoted, mode="eval").body, known)
+        case ast.Name(name):
             if name in _ALIASES and name not in known:
                 return _type(_ALIASES[name], known)
             return _TAGS.get(name, name)

@@ -223,15 +223,9 @@ class Storage:
 
         with request.body.upload() as body:
             written = await self.put(
-                request,
-                name,
-                body,
-                metadata,
-                condition=condition,
-                expires=expires,
-                lock=lock,
+                request, name, body, metadata, condition=condition, expires=expires, lock=lock,
                 late_pairs=sums,
-            )
+            )  # fmt: skip
         checksum_type = (
             [(CHECKSUM_TYPE, FULL_OBJECT)] if check.checksums and "uploadId" not in request.query else []
         )
