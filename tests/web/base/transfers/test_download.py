@@ -104,6 +104,10 @@ def test_intact_local_page_is_sent_from_its_files(serving, tmp_path, content, fe
             assert gateway.fetched_chunks() == fetched
 
     asyncio.run(check())
+    # A reader thread holds the files of its last job until it runs again, and closing does not wait for it.
+    for thread in threading.enumerate():
+        if thread.name.startswith("dws-read"):
+            thread.join(30)
     assert not [it for it in psutil.Process().open_files() if it.path.startswith(str(tmp_path / "pages"))]
 
 
