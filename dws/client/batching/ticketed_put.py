@@ -7,11 +7,12 @@ visible until the ticket is redeemed, so after any failure the put begins anew i
 from typing import Any, Final
 
 from dws.client.operation import BALANCER_TIMEOUT_S, Send
+from dws.client.outbox import Outbox
 from dws.client.outcome import AWAIT_TIMEOUT_S
 from dws.client.upload import PutBatch
 from dws.errors import BadRequest
 from dws.protocol.limits import INLINE_MAX_BYTES
-from dws.protocol.messages import ANY, Commit, CommitPage, Committed, Error, Redeem, Ticket
+from dws.protocol.messages import ANY, Commit, Committed, Error, Redeem, Ticket
 from dws.protocol.names import RESERVED_PREFIX, epoch_of
 
 #: After this time, the balancer has the batch copied instead of waiting for a server.
@@ -35,11 +36,8 @@ class TicketedPut(PutBatch):
         self._attempt, self._progress_at, self._epoch = 1, now, epoch_of(ticket.version)
         if not self.is_wanted():
             return self.cancelled_by_caller(now)
-        pages = [
-            CommitPage(index, it.name, it.size, it.digest, it.content_type, it.modified, it.packed_extra)
-            for index, it in enumerate(self._items)
-        ]
-        data, sends = b"".join([it.source.read(0, it.size) for it in self._items]), []
+        outbox = Outbox(self._items, set(), ticket.version)
+        pages, data, sends = outbox.commit_pages(), outbox.whole(), []
         for server in ticket.servers:
             self.directory.servers[server.number] = server
             commit = Commit(self._batch, ticket.version, server.incarnation, pages, True, self._copies, True)
