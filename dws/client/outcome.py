@@ -20,7 +20,7 @@ _RETRY_S: Final = 0.05
 _FINAL_OUTCOME_ONLY: Final = 1 << 16
 #: How long after its deadline an operation keeps asking the balancer for the outcome of its batch.
 ABORT_WAIT_S: Final = 2.0
-#: For this long, the outcome of a gateway's last write saves the ping that precedes a removal.
+#: A removal needs the balancer's latest decision. For this long, a gateway uses that of its last write.
 _LAST_WRITE_S: Final = 1.0
 NOT_DECIDED: Final = "timed out before the batch was committed"
 NOT_ASKED: Final = "the balancer did not say whether the write took effect; check the pages with stat"

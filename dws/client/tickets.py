@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from dws.protocol.limits import BATCH_MAX_PAGES, RECEIPTS_MAX, TICKET_S
 from dws.protocol.messages import Stored, Ticket
 
-#: There is one ticket for each batch that was in flight at the same time.
+#: The maximum number of unused tickets. Concurrent batches each bring one.
 _HELD_MAX: Final = 4
 
 

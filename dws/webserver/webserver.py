@@ -91,7 +91,7 @@ from dws.webserver.staging import BatchCommit, PartWrite, Uploads
 from dws.webserver.suspect_pages import OtherCopy, PageSetAside, QuarantinePasses, TakingBack
 from patterns.jobs import Gate
 
-#: While one gateway carries all changes to the balancer, the server itself reports them only after this time.
+#: The server delays its own report of a commit for this long if a gateway forwards the receipt.
 _CARRIED_S: Final = 0.1
 
 

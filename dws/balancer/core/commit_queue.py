@@ -93,7 +93,10 @@ class CommitQueue:
         return any(name in last and last[name][0] > since for name in names)
 
     def forget(self, until: int) -> None:
-        """Forget the pages of changes up to `until`, except recent ones, and of any beyond NAMES_MAX."""
+        """Forget which pages were written by the changes up to `until`.
+
+        The newest RECENT_NAMES entries are kept. Beyond NAMES_MAX names, later changes are dropped too.
+        """
         while self._names > NAMES_MAX or (
             len(self._remembered) + self._names > RECENT_NAMES and self._remembered[0][0] <= until
         ):

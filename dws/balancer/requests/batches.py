@@ -193,7 +193,7 @@ class Batches:
         reports = [(number, record) for number, record in ticket.reports if record.name in batch.pages]
         if not all(self._placement.found(batch, number, record) for number, record in reports):
             return False
-        # A receipt may have been lost, and the server's own report then follows shortly.
+        # If all servers have stored the batch, wait for any missing report instead of ordering a copy.
         batch.targets, batch.direct_until = ticket.targets, now + DIRECT_S if request.is_whole else 0.0
         self._open(batch, now)
         self._review(batch, now)

@@ -1,4 +1,4 @@
-"""Stores the page of an HTTP request, and above all a request's body.
+"""Stores a request's body, or other content, as a page.
 
 A large body is written to a *spool* on the disk of this host's web server. That file becomes the server's
 copy without being read again, and the other servers get theirs from it while the body arrives. Because the
@@ -64,7 +64,10 @@ async def put_spooled(
     runner: Dispatcher, body: UploadBuffer, start: bytes, page: PutItem, is_wanted: Callable[[], bool] | None,
     extra: Callable[[], Mapping[str, str]] | None = None,
 ) -> BatchResult | None:  # fmt: skip
-    """Store a body, of which `start` was already taken. Return None, with nothing read, without a spool."""
+    """Store a request body through a spool. `start` has any bytes that the caller already took from it.
+
+    If no spool is available, return None and leave the rest of the body unread.
+    """
     calls = runner.calls if isinstance(runner, LoopRunner) else None
     if not (isinstance(calls, LocalCalls) and (servers := await calls.own_servers())):
         return None

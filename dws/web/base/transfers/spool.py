@@ -31,7 +31,7 @@ from patterns.pieces import Chunk
 
 _log = LimitedLog(logging.getLogger("dws.gateway"), 60.0)
 
-#: A spool keeps this many reads from the disk, so that each server of an upload can have one.
+#: The maximum number of background reads of one spool. Each receiving server may be at a different offset.
 _LOADS_MAX: Final = 4
 
 

@@ -156,7 +156,7 @@ class UploadBuffer:
             on_saved()
             if self._transfers.buffers.waiting:
                 self._buffer.release()
-        # While the disk syncs, other uploads can arrive.
+        # Free the buffer before the commit's fsync, as long as the limit on open uploads covers this one.
         if self._open_upload.amount or self._open_upload.try_add(1):
             self._buffer.release()
 

@@ -67,7 +67,7 @@ class Body:
 
     @contextmanager
     def upload(self) -> Iterator[UploadBuffer]:
-        """Provide the body for a write to the cluster."""
+        """Yield the buffer of an upload's body, and translate its errors into S3 errors."""
         if not self._raw.has_length:
             raise S3Error("MissingContentLength", "the upload requires a Content-Length header")
         with _as_s3_error():
