@@ -95,4 +95,4 @@ def separate_gateway(cluster: Cluster, *flags: object) -> Iterator[str]:
         yield cluster.serve("s3", name, *flags)
     finally:
         cluster.stop(name)
-    assert "Traceback" not in cluster.log(name)
+    assert "Traceback" not in (log := cluster.log(name)), log

@@ -40,7 +40,10 @@ class FairThreads:
             # A job keeps its thread when its caller is cancelled, so it also keeps its turn.
             kept = turn.moved()
             job.add_done_callback(lambda _: kept.release())
-        return await asyncio.shield(job)
+        # A cancelled caller closes what its job uses, so the job may fail. `asyncio.shield` would log that.
+        job.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait([job])
+        return job.result()
 
     def close(self, *, wait: bool = True) -> None:
         """Stop the threads after the jobs that have started."""

@@ -1,6 +1,7 @@
 """One owner's jobs cannot occupy a thread pool."""
 
 import asyncio
+import gc
 import threading
 from contextlib import closing
 
@@ -38,6 +39,25 @@ def test_job_of_a_cancelled_caller_keeps_its_turn_until_it_ends() -> None:
         released.set()
 
     asyncio.run(scenario())
+
+
+def test_error_of_a_cancelled_callers_job_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    released = threading.Event()
+
+    def fail() -> None:
+        released.wait(HANG_S)
+        raise TryAgain("the caller has closed the file")
+
+    async def scenario() -> None:
+        caller = asyncio.create_task(in_thread("a", fail))
+        await asyncio.sleep(0)
+        caller.cancel()
+        await asyncio.wait([caller])
+        released.set()
+
+    asyncio.run(scenario())
+    gc.collect()
+    assert not caplog.text
 
 
 def test_failed_job_raises_its_error_and_gives_up_its_turn() -> None:
