@@ -55,6 +55,7 @@ class _Server:
 
     def __init__(self) -> None:
         self.ask_at = 0.0
+        self.is_asked = False
         self.local_endpoint = ""
         """The endpoint of the Unix socket, while it is connected."""
         self.data: Path | None = None
@@ -105,12 +106,18 @@ class LocalRoutes:
         """Return True if the caller must now send OFFER_REQUEST, and pass the reply to `take_offer`."""
         server, now = self._server(endpoint), time.monotonic()
         if is_due := now >= server.ask_at and sys.platform == "linux":
-            server.ask_at = now + OFFER_TIMEOUT_S
+            server.ask_at, server.is_asked = now + OFFER_TIMEOUT_S, True
         return is_due
+
+    def is_pending(self, endpoint: str) -> bool:
+        """Return True while a web server's offer, or the handshake on its Unix socket, is awaited."""
+        server = self._server(endpoint)
+        return not server.local_endpoint and (server.is_asked or server.ask_at == inf)
 
     def take_offer(self, calls: Calls[Any], endpoint: str, reply: object) -> "zmq.Socket[bytes] | None":
         """Connect to the Unix socket that a reply offers, if it is usable. Return the new key of `links`."""
         server = self._server(endpoint)
+        server.is_asked = False
         if isinstance(reply, DwsError) or server.ask_at == inf:
             return None
         server.ask_at = time.monotonic() + _RETRY_S

@@ -12,12 +12,12 @@ import zmq
 from dws.auth.keyring import Keyring
 from dws.auth.keys import RotatingKey
 from dws.errors import Unreachable
+from dws.protocol.messages import ServerRef
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.local_routes import OFFER_REQUEST, OFFER_TIMEOUT_S, PAGE_REQUESTS, LocalRoutes
 
 #: The most web servers that are asked at once for a Unix socket, and that a gateway calls its own.
 _OWN_MAX: Final = 16
-_OFFER_POLLS: Final = 20
 _OFFER_POLL_S: Final = 0.005
 
 
@@ -34,6 +34,8 @@ class LocalCalls(LeaderCalls):
         key = key or (keyring.key if keyring else None)
         super().__init__(loop, balancer, key.secure if key else None, max_stale_s, place)
         self._routes = LocalRoutes(key)
+        self._silent: dict[int, int] = {}
+        """The incarnation of each server that an upload has waited for in vain. No other upload waits."""
 
     def route(self, endpoint: str, message: object) -> str:
         if type(message) not in PAGE_REQUESTS:
@@ -43,20 +45,27 @@ class LocalCalls(LeaderCalls):
         return route
 
     async def own_servers(self) -> list[int]:
-        """Return the web servers of this host. If none is known, ask some servers, and wait for a moment."""
-        servers = self.directory.servers
-        if not any(map(self.data_directory, servers)):
-            asked = [self._ask_for_offer(it.endpoint) for it in islice(servers.values(), _OWN_MAX)]
-            for _ in range(_OFFER_POLLS if any(asked) else 0):
-                if not any(map(self.data_directory, self.directory.servers)):
-                    await asyncio.sleep(_OFFER_POLL_S)
+        """Return the web servers of this host. If none is known, ask some servers, and wait for replies."""
+        until = self.loop.time() + OFFER_TIMEOUT_S
+        while not any(map(self.data_directory, self.directory.servers)) and (awaited := self._ask_servers()):
+            if self.loop.time() >= until:
+                self._silent.update((it.number, it.incarnation) for it in awaited)
+                break
+            await asyncio.sleep(_OFFER_POLL_S)
         return list(islice(filter(self.data_directory, self.directory.servers), _OWN_MAX))
 
-    def _ask_for_offer(self, endpoint: str) -> bool:
-        if is_due := self._routes.should_ask(endpoint):
+    def _ask_servers(self) -> list[ServerRef]:
+        """Ask for the offers that are due. Return the servers that an upload should wait for."""
+        servers = list(islice(self.directory.servers.values(), _OWN_MAX))
+        for server in servers:
+            self._ask_for_offer(server.endpoint)
+        pending = (it for it in servers if self._routes.is_pending(it.endpoint))
+        return [it for it in pending if self._silent.get(it.number) != it.incarnation]
+
+    def _ask_for_offer(self, endpoint: str) -> None:
+        if self._routes.should_ask(endpoint):
             with suppress(Unreachable):  # the next request to that server reports the same error
                 self.call(endpoint, OFFER_REQUEST, OFFER_TIMEOUT_S, partial(self._on_offer, endpoint))
-        return is_due
 
     def data_directory(self, number: int) -> Path | None:
         """Return the data directory of the web server with this number, if its Unix socket is connected."""

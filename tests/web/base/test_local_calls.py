@@ -123,6 +123,39 @@ def test_gateway_follows_a_killed_server_to_its_new_socket(tmp_path, keys, has_k
     assert not os.listdir(tmp_path / "socket")
 
 
+@pytest.mark.parametrize("is_asked", [False, True], ids=["first request", "after another request"])
+def test_upload_waits_for_the_offer_of_a_busy_server(keys, endpoint, monkeypatch, is_asked):
+    monkeypatch.setattr("dws.web.base.local_calls.OFFER_TIMEOUT_S", TIMEOUT_S)
+
+    async def check():
+        async with gateway(keys) as calls:
+            on_offer = calls._on_offer
+            calls._on_offer = lambda *arguments: calls.loop.call_later(0.5, on_offer, *arguments)
+            calls.directory.servers[1] = Mock(number=1, endpoint=endpoint)
+            if is_asked:
+                calls.route(endpoint, FETCH)
+            assert await calls.own_servers() == [1]
+
+    asyncio.run(check())
+
+
+def test_uploads_wait_for_a_silent_server_only_once_until_it_restarts(keys, monkeypatch):
+    monkeypatch.setattr("dws.web.base.local_calls.OFFER_TIMEOUT_S", 0.05)
+
+    async def waits(calls, incarnation):
+        calls.directory.servers[1] = Mock(number=1, endpoint="tcp://127.0.0.1:1", incarnation=incarnation)
+        calls.loop.call_soon((has_yielded := asyncio.Event()).set)
+        assert await calls.own_servers() == []
+        return has_yielded.is_set()
+
+    async def check():
+        async with gateway(keys) as calls:
+            calls.call = Mock()
+            assert [await waits(calls, it) for it in (7, 7, 8, 8)] == [True, False, True, False]
+
+    asyncio.run(check())
+
+
 class OneRequest(Operation):
     """Sends a message to web server 1, and finishes with the reply."""
 

@@ -65,7 +65,7 @@ def test_upload_survives_restarts(cluster: Cluster, s3: Sender, killed: tuple[st
         # The next request must not be taken for a part of the body.
         connection.send(DATA[HALF:] + b"GET /none HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
         responses = connection.sock.makefile("rb").read().decode()
-    assert responses.startswith("HTTP/1.1 200") and f'etag: "{md5(DATA).hexdigest()}"' in responses
+    assert responses.startswith("HTTP/1.1 200") and f'etag: "{md5(DATA).hexdigest()}"' in responses, responses
     assert "HTTP/1.1 403" in responses
     cluster.check_stored(path, DATA)
     until(lambda: not spooled_bytes(cluster), "no file is left")
@@ -98,5 +98,6 @@ def test_chunked_http_upload_survives_a_restart_of_the_balancer(cluster: Cluster
     with closing(HTTPConnection(host.url.removeprefix("http://"), timeout=60)) as connection:
         connection.request("PUT", path, body(), {"authorization": f"Bearer {cluster.admin_token}"})
         response = connection.getresponse()
-        assert (response.status, response.headers["etag"]) == (201, f'"{blake3(DATA).hexdigest()}"')
+        assert response.status == 201, response.read()
+        assert response.headers["etag"] == f'"{blake3(DATA).hexdigest()}"'
     cluster.check_stored(path, DATA)
