@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable
 from enum import StrEnum
+from functools import wraps
 
 import click
 
@@ -45,6 +46,7 @@ def report(event: Event) -> None:
 
 
 def paced(write: Callable) -> Callable:
+    @wraps(write)  # `Client` checks its arguments against this signature
     async def call(client: ClientCalls, pages, *arguments, **options):
         is_record = any(str(name).startswith(BULK_CHANGES) for name in pages)
         if not pages or (is_record and write.__name__ == "put"):

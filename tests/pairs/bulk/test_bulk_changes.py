@@ -1,10 +1,12 @@
 """Bulk changes that are killed, abandoned or run together lose and expose nothing, and can be finished."""
 
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from random import Random
 
 import pytest
 
+from dws import LockSettings
 from dws.bulk.claim import OWNED_S
 from dws.cli import exits
 from tests.pairs.bulk import scenes
@@ -48,6 +50,21 @@ def test_killed_change_ends_like_an_uninterrupted_one(cluster: Cluster, prepare:
     writes, expected = run_to_the_end(Scene(cluster, prepare))
     killed_after = Random(f"{seed} {prepare.__name__}").randrange(writes)
     assert kill_and_continue(Scene(cluster, prepare), killed_after) == expected
+
+
+@pytest.mark.parametrize("is_paced", [False, True])
+def test_restore_makes_a_kept_version_current_again(cluster: Cluster, tmp_path: Path, is_paced: bool) -> None:
+    cluster.admin.set_bucket(bucket := cluster.bucket(), object_lock=LockSettings())
+    cluster.admin.put({(name := f"/{bucket}/a"): b"first"})
+    cluster.command("backup", tmp_path / "backup")
+    cluster.admin.put({name: b"second"})
+    arguments = "restore", tmp_path / "backup", f"/{bucket}/", "--overwrite"
+    if is_paced:
+        with PacedChange(cluster, ("dws", *arguments)) as change:
+            change.finish()
+    else:
+        cluster.command(*arguments)
+    assert cluster.admin.get(name) == b"first"
 
 
 @pytest.mark.release
