@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from dws.tenancy.records import LifecycleRule as LifecycleRule
     from dws.tenancy.records import LockLimits as LockLimits
     from dws.tenancy.records import LockSettings as LockSettings
+    from dws.tenancy.records.certificates import DnsProvider as DnsProvider
     from dws.tenancy.records.domains import Rule as Rule
     from dws.tenancy.records.proxies import Proxy as Proxy
     from dws.tenancy.records.proxies import ProxyUpstream as ProxyUpstream
@@ -105,6 +106,7 @@ _EXPORTS = {
     "dws.tenancy.history": "HistoryPolicy",
     "dws.tenancy.passwords": "PasswordInfo",
     "dws.tenancy.proxy_health": "ProxyInfo UpstreamInfo",
+    "dws.tenancy.records.certificates": "DnsProvider",
     "dws.tenancy.records": "AccessKey Bucket Domain HostCertificate LifecycleRule LockLimits LockSettings",
     "dws.tenancy.records.domains": "Rule",
     "dws.tenancy.records.proxies": "Proxy ProxyUpstream",

@@ -12,6 +12,7 @@ from dws.errors import ConfigError
 from dws.primitives.pasted import decode_text
 from dws.protocol.limits import MIB
 from dws.runtime.files.memory_file import secret_path
+from patterns.address import plain_host
 
 _FILE_MAX_BYTES: Final = MIB
 #: OpenSSL's error reasons for a private key that does not match the certificate.
@@ -32,7 +33,7 @@ _Fields = tuple[tuple[str, str], ...]
 
 
 class CertificateDetails(Struct, frozen=True):
-    """A certificate's validity period as Unix times, its issuer's name, and the DNS names that it covers."""
+    """A certificate's validity period as Unix times, its issuer's name, and the names that it covers."""
 
     not_before: float
     not_after: float
@@ -125,7 +126,7 @@ class TlsPair:
         names = cast(_Fields, info.get("subjectAltName", ()))
         return CertificateDetails(
             begins, ends, issuer.get("organizationName") or issuer.get("commonName", ""),
-            tuple(name.lower() for kind, name in names if kind == "DNS"),
+            tuple(plain_host(name.lower()) for kind, name in names if kind in ("DNS", "IP Address")),
             len(self._certificates) == 1 and info["issuer"] != info["subject"],
         )  # fmt: skip
 

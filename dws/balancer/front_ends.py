@@ -79,7 +79,7 @@ class FrontEndRegistry:
                 known.new_at = None
                 continue
             beat = FrontEndBeat(*_key(each), each.services, each.dws_version, "", each.reserved_hosts)
-            beat.host_id = each.host_id
+            beat.host_id, beat.https = each.host_id, each.https
             state, dead_at = (each.state, now) if each.is_down else (JOINING, now + JOINING_S)
             self._put(_Entry(beat, now - each.last_beat_age_s, state, dead_at), now)
 
@@ -128,4 +128,5 @@ def _status(entry: _Entry, now: float) -> FrontEndStatus:
         beat.name, beat.role, beat.host, beat.url, beat.services, beat.dws_version, state,
         max(0.0, now - entry.heard_at), beat.trouble if state == ALIVE else "", beat.reserved_hosts,
         beat.host_id, beat.proxies if state == ALIVE else (), beat.failures if state == ALIVE else (),
+        beat.https,
     )  # fmt: skip

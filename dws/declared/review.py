@@ -28,6 +28,7 @@ from dws.sdk.password_calls import new_hash, password_detail
 from dws.sdk.proxy_calls import ProxyCalls
 from dws.tenancy import bucket_history, passwords
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.authorities import check_certifiable
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
@@ -175,7 +176,8 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         config = self.config
         hazards = await publication.action_removal_hazards(self, config, new)
         if new.needs_0_8:
-            check_gateways_serve(self._world.status, "a domain's rules, aliases and listings")
+            check_gateways_serve(self._world.status, "a domain's rules, aliases, listings and certificate")
+        check_certifiable(config, new, self._world.status)
         for name in {new.host, *new.aliases}.difference((old.host, *old.aliases) if old else ()):
             config_calls.check_unreserved(name, self._world.status)
         if old is None or old.target != new.target:

@@ -54,13 +54,10 @@ _UNITS: Final = {
     "bytes": {"TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "B": 1},
     "s": {"d": 86_400, "h": 3_600, "min": 60, "s": 1},
 }
-#: The keys of later releases, and those under which people would write a secret.
-_REFUSED: Final = {
-    "certificate": "this version cannot choose a domain's certificate; remove the key, and see `dws cert`",
-    **dict.fromkeys(
-        ("secret", "password", "url"), "a secret must stay out of the file; name its variable in `secret_env`"
-    ),
-}
+#: The keys under which people would write a secret.
+_REFUSED: Final = dict.fromkeys(
+    ("secret", "password", "url"), "a secret must stay out of the file; name its variable in `secret_env`"
+)
 
 
 class BadValue(Exception):

@@ -22,6 +22,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import top_folder
 from dws.tenancy.records import Domain
 from dws.tenancy.validation import is_dns_bucket
+from patterns.address import bracketed
 
 #: A page that never exists, so a write that requires a version of it always fails.
 _PROBE: Final = f"{CONFIG_PREFIX}probe"
@@ -30,7 +31,7 @@ _PROBE: Final = f"{CONFIG_PREFIX}probe"
 def url_on_domain(domain: Domain, path: str, scheme: str, port: int | None) -> str:
     """Return the URL on a domain that corresponds to a percent-encoded path at the gateway's own address."""
     suffix = f":{port}" if port and (scheme, port) not in (("http", 80), ("https", 443)) else ""
-    return f"{scheme}://{domain.host}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
+    return f"{scheme}://{bracketed(domain.host)}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
 
 
 async def review_domains(

@@ -74,6 +74,7 @@ from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.inputs.signatures import checked_methods
 from dws.sdk.transport.hosts_behind import not_in_force
 from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT, Domain
 
@@ -181,6 +182,7 @@ class Site:
         on_progress: Callable[[Progress], None] = lambda progress: None, include_hidden: bool = False,
         confirm: Confirm | None = None, dry_run: bool = False,
         allow_public: bool = False, allow_losses: bool = False, allow_secret: Sequence[str] = (),
+        certificate: str = "",
     ) -> DeployResult:  # fmt: skip
         """Publish a directory as a new release.
 
@@ -200,14 +202,17 @@ class Site:
             allow_public: Accept that protected files become readable.
             allow_losses: Accept that the release replaces edits, hides another site or lacks a front page.
             allow_secret: The files to publish although they look like secrets, by local or published path.
+            certificate: The source of the certificates of `domains`, as in `Client.set_domain`.
         """
+        if certificate and not domains:
+            raise ConfigError("--certificate applies only to the domains of --domain; pass both")
         client = self._client("adding a domain") if domains else None
         if not isinstance(source, list):
             with self.scanning(source, include_hidden=include_hidden) as plan:
                 return self.deploy(
                     plan, message=message, domains=domains, preview=preview, keep=keep, grace_s=grace_s,
                     on_progress=on_progress, confirm=confirm, dry_run=dry_run, allow_public=allow_public,
-                    allow_losses=allow_losses, allow_secret=allow_secret,
+                    allow_losses=allow_losses, allow_secret=allow_secret, certificate=certificate,
                 )  # fmt: skip
         if include_hidden:
             raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
@@ -220,8 +225,10 @@ class Site:
         ends_grace = client is not None and not is_site_public(client, self.prefix)
         if client is not None and preview and not take(self._link(), Look()).state.hides_pages:
             check_no_private_pages(client, self.prefix)
+        planned = []
         if client is not None:
-            planned = [client.check_domain(host, to=f"{self.prefix}/") for host in domains]
+            folder = f"{self.prefix}/"
+            planned = [client.check_domain(host, to=folder, certificate=certificate) for host in domains]
             blobs = contents.reviewed_blobs()
             release = {self.prefix + path: blobs.get(it.digest) for path, it in contents.files.items()}
             hazards += complete(review_domains(calls_of(client), planned, None if preview else release))
@@ -241,7 +248,7 @@ class Site:
                 self._notify(warning)
             result = self._result(step, before, reply)
             return replace(result, release=replace(result.release, preview_path=""))
-        result = self._publish(contents, step, on_progress, confirm, domains)
+        result = self._publish(contents, step, on_progress, confirm, planned)
         return replace(result, release=self._with_urls([result.release])[0])
 
     def review(self, plan: list[PlannedFile]) -> Review:
@@ -353,6 +360,10 @@ class Site:
         """Return the domains that serve the site, including those of an enclosing folder other than `/`."""
         return take(self._link(), Look(with_domains=True)).domains
 
+    def uncertified(self, preview: int = 0) -> list[CertificateInfo]:
+        """Return the site's domains at which HTTPS does not work yet, and the host name of a `preview`."""
+        return take(self._link(), Look(with_certificates=True, preview=preview)).uncertified
+
     def redirects(self) -> list[Domain]:
         """Return the domains that redirect to the site, directly or through others."""
         return take(self._link(), Look(with_redirects=True)).redirects
@@ -461,7 +472,7 @@ class Site:
 
     def _publish(
         self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None],
-        confirm: Confirm | None, domains: Sequence[str] = (),
+        confirm: Confirm | None, domains: Sequence[Domain] = (),
     ) -> DeployResult:  # fmt: skip
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, _ = run.run(step)
@@ -527,12 +538,13 @@ class Site:
             raise not_in_force(result.hosts_behind)
         return Activation(result.state.shown, before.shown, tuple(result.summary))
 
-    def _add_domains(self, hosts: Sequence[str], release: ReleaseInfo) -> None:
-        for host in hosts:
+    def _add_domains(self, domains: Sequence[Domain], release: ReleaseInfo) -> None:
+        for it in domains:
             try:
-                self._client("adding a domain").add_domain(host, to=f"{self.prefix}/", is_reviewed=True)
+                client = self._client("adding a domain")
+                client.add_domain(it.host, to=it.prefix, certificate=it.certificate, is_reviewed=True)
             except DwsError:
-                self._notify(f"release {release.number} was deployed, but adding the domain {host} failed")
+                self._notify(f"release {release.number} was deployed, but adding the domain {it.host} failed")
                 raise
 
     @cached_property

@@ -69,11 +69,14 @@ from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
+from dws.sdk.certificate_calls import uncertified_hosts
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.history import folder_of
+from dws.tenancy.preview_hosts import host_of_preview
 from dws.tenancy.records import ROOT, Domain, bucket_page
 from dws.tenancy.redirects import redirecting_to, redirects_of
 
@@ -166,6 +169,8 @@ class Look(_Step, frozen=True):
     with_redirects: bool = False
     protected_among: list[str] = []  # folders, of which the reply has those with a password setting
     new_parts: list[Digest] = []  # the file list of a new release; asks for the `live_parts`
+    with_certificates: bool = False  # asks for the `uncertified` domains
+    preview: int = 0  # the release whose own host name counts as one of those domains
 
 
 class TakeTurn(_Step, frozen=True):
@@ -317,6 +322,7 @@ class StepResult(Struct, frozen=True):
     live_parts: dict[bytes, bytes] = {}
     changes: Changes | None = None
     summary: list[str] = []
+    uncertified: list[CertificateInfo] = []
 
 
 class ReleaseStore:
@@ -419,6 +425,12 @@ class ReleaseStore:
             with suppress(*UNREADABLE):  # The client then reviews all of its files.
                 parts = await self._blobs.parts_beside(live.manifest, step.new_parts, STORE_MAX_BYTES)
                 return StepResult(state, live_parts=parts)
+        if step.with_certificates:
+            hosts = [it.host for it in await self._domains()]
+            if release := state.release(step.preview):
+                preview = host_of_preview(await self._client.internal.config(), self._site, release)
+                hosts += [preview.host] if preview else []
+            return StepResult(state, uncertified=await uncertified_hosts(self._client, hosts))
         if not step.with_preview_urls:
             protected = await self._versions().protected(step.protected_among)
             return StepResult(state, domains=domains, redirects=redirects, protected=protected)

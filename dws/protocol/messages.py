@@ -1038,6 +1038,16 @@ ProxyReports = Annotated[tuple[ProxyReport, ...], Meta(max_length=PROXIES_MAX)]
 UP, DOWN, FORBIDDEN, UNKNOWN = "up", "down", "forbidden", "unknown"
 
 
+class HttpsOffer(_Value, frozen=True):
+    """How a front end with HTTPS gets its certificates."""
+
+    has_store: bool = True  # it serves the cluster's certificates, and signs internal ones
+    orders: bool = False  # it orders certificates by ACME
+    has_other_authority: bool = False  # its ACME server is not Let's Encrypt, and may certify private names
+    has_files: bool = False  # its `tls_cert` serves the names without a certificate
+    plain_port: int = 0  # its port for plain HTTP, if it has one
+
+
 class FrontEndStatus(_Message):
     """The status of a gateway, S3 gateway or console: `alive`, `dead`, `stopped`, or `joining` while the
     balancer waits for its first heartbeat. The other fields are those of its last FrontEndBeat."""
@@ -1055,6 +1065,7 @@ class FrontEndStatus(_Message):
     host_id: Text = ""
     proxies: ProxyReports = ()
     failures: FailureReports = ()
+    https: HttpsOffer | None = None
 
     @property
     def is_down(self) -> bool:
@@ -2129,6 +2140,7 @@ class FrontEndBeat(_Message, tag="front-end-beat"):
     host_id: Text = ""  # the id of its host, if it is the gateway of `dws host run`
     proxies: ProxyReports = ()
     failures: FailureReports = ()
+    https: HttpsOffer | None = None
 
 
 # -- codecs --------------------------------------------------------------------------------

@@ -20,6 +20,8 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.preview_hosts import PreviewHost, parse_preview_host
 from dws.tenancy.records import Domain, Proxy
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
+from dws.tenancy.validation import is_dns_name
+from patterns.address import bracketed
 
 _READS: Final = ("GET", "HEAD")
 #: Without a domain, these methods belong to dws's own upload API, except below the prefix of an app.
@@ -63,6 +65,7 @@ class RouteTable(Struct, frozen=True, eq=False):
         lowered_passwords: The password settings below the root, by their prefixes in lower case.
         rules: The rules of the domain. A preview has those of its site's domain too.
         is_uniform: True if the domain has only proxies, and its rules and passwords cover all paths alike.
+        is_bare: True if the domain is an IP address or a name without a dot.
     """
 
     config: ClusterConfig
@@ -77,10 +80,11 @@ class RouteTable(Struct, frozen=True, eq=False):
     lowered_passwords: Settings
     rules: RuleSet
     is_uniform: bool
+    is_bare: bool
 
     def origin(self, is_https: bool) -> str:
         """Return the scheme and the domain that a rule can be limited to, or "" if there is no domain."""
-        return f"{'https' if is_https else 'http'}://{self.host}" if self.host else ""
+        return f"{'https' if is_https else 'http'}://{bracketed(self.host)}" if self.host else ""
 
     def backend_at(self, path: str) -> Backend | None:
         """Return the backend below the root whose prefix is the longest match for a URL path, or None."""
@@ -151,7 +155,7 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
     )
     return RouteTable(
         config, host if domain else "", domain, preview, root, has_folder, _is_public(config, domain, root),
-        backends, root_backend, lowered, rules, is_uniform,
+        backends, root_backend, lowered, rules, is_uniform, domain is not None and not is_dns_name(host),
     )  # fmt: skip
 
 

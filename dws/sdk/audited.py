@@ -99,7 +99,7 @@ async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], *ent
     writes = [each for it in writes for each in _with_rule_parts(it, stored.get(it.page))]
     written = (DOMAIN_KIND.document_in(it.page, it.extra) for it in writes)
     if any(it.needs_0_8 and it != DOMAIN_KIND.read(stored.get(page_of(it))) for it in written if it):
-        check_gateways_serve(await client.status(), "a domain's rules, aliases and listings")
+        check_gateways_serve(await client.status(), "a domain's rules, aliases, listings and certificate")
     extras = {it.page: _extra_for(it, stored.get(it.page)) for it in writes}
     conditions = {it.page: it.version for it in writes}
     pages = {it.page: it.content for it in writes}
@@ -118,7 +118,7 @@ def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWr
     if not isinstance(new := write.record, Domain):
         return [write]
     if new.removed_at:
-        new = replace(new, rules=(), aliases=(), listings=False, rule_parts=None)
+        new = replace(new, rules=(), aliases=(), listings=False, rule_parts=None, certificate="")
     (head, parts), old = split_domain(new), DOMAIN_KIND.read(stored)
     if old and old.rule_parts and not new.rule_parts:
         unused = range(len(parts), old.rule_parts[0])

@@ -1,7 +1,8 @@
 """The client methods for TLS certificates, and the writes that they share with gateways."""
 
+import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -9,7 +10,16 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from dws.errors import ConfigError, Conflict, ErrorReason, IntegrityError, NotConfigured, Refused
+from dws.errors import (
+    BadName,
+    BadRequest,
+    ConfigError,
+    Conflict,
+    ErrorReason,
+    IntegrityError,
+    NotConfigured,
+    Refused,
+)
 from dws.hazards import ALLOW_LOSSES, Hazard, Unsafe
 from dws.protocol.limits import KIB
 from dws.protocol.messages import ABSENT, ANY
@@ -18,11 +28,15 @@ from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy import records, validation
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.certificates import CertificateInfo, certificate_infos
+from dws.tenancy.authorities import offer_of
+from dws.tenancy.certificates import CertificateInfo, certificate_for, certificate_infos, uncertified
 from dws.tenancy.config import ClusterConfig, wildcard_for
+from dws.tenancy.dns_providers import checked_options, server_address
 from dws.tenancy.orders import ORDERS, PREVIEW_BUDGET, Order, order_of, orders_of
 from dws.tenancy.preview_budget import PreviewBudget
-from dws.tenancy.records import Domain, HostCertificate, SealedPair
+from dws.tenancy.records import Domain, HostCertificate, SealedPair, Setting
+from dws.tenancy.records.certificates import BINDING_PAGE, DNS_PROVIDERS, AccountBinding, DnsProvider
+from patterns.address import is_ip
 
 if TYPE_CHECKING:
     from dws.auth.tls_pair import CertificateDetails, TlsPair
@@ -32,6 +46,10 @@ _CHAIN_MAX_BYTES: Final = 32 * KIB
 #: A running order changes its page every few seconds, so an operator's write may lose the race.
 _WRITE_TRIES: Final = 5
 _NAMES_SHOWN: Final = 5
+#: Each gateway process learns of a new certificate within a second, and then fetches it.
+_LOADING_S: Final = 1.5
+_OPTIONS_MAX_BYTES: Final = 32 * KIB
+_NAME_SERVERS_MAX: Final = 8
 
 
 class CertificateCalls(ClientCalls):
@@ -39,11 +57,90 @@ class CertificateCalls(ClientCalls):
 
     async def certificates(self) -> list[CertificateInfo]:
         """Return the state of HTTPS for every domain and every other name with a certificate, by name."""
+        return (await self._certificate_states())[1]
+
+    async def _certificate_states(self) -> tuple[ClusterConfig, list[CertificateInfo]]:
         # Orders come first, so that one that ends meanwhile does not appear to have left no certificate.
         orders = orders_of(await self.internal.records(ORDERS))
         config = ClusterConfig(await self.internal.records(CONFIG_PREFIX))
         public_key = await self.internal.cluster_public_key() or b""
-        return certificate_infos(config, orders, public_key.decode(), time.time())
+        return config, certificate_infos(config, orders, public_key.decode(), time.time())
+
+    async def root_certificate(self) -> str:
+        """Return the PEM root of the cluster's own authority. Raises NotFound before its first use."""
+        public_key = (await self._public_key()).decode()
+        for it in await self.internal.settings(records.CERTIFICATES, HostCertificate):
+            if it.is_internal and it.sealed_for == public_key:
+                chain = msgspec.json.decode(await self.get(records.page_of(it)), type=SealedPair).chain
+                return chain[chain.rindex("-----BEGIN") :]
+        raise NotConfigured("no name has an internal certificate; add a domain with --certificate internal")
+
+    async def dns_providers(self) -> list[DnsProvider]:
+        """Return the DNS providers, sorted by domain."""
+        return [it for it in await self.internal.settings(DNS_PROVIDERS, DnsProvider) if not it.removed_at]
+
+    async def add_dns_provider(
+        self, domain: str, provider: str, options: Mapping[str, str], *, name_servers: Sequence[str] = (),
+        by: str = "",
+    ) -> DnsProvider:  # fmt: skip
+        """Prove a domain and all names below it by DNS-01. This replaces the domain's earlier provider.
+
+        Args:
+            provider: "rfc2136", or a provider of the library Lexicon, which needs the extra `dns`.
+            options: The provider's options, such as `auth_token`. They are stored encrypted.
+            name_servers: The servers to ask instead of the host's resolver and the zone's NS records.
+        """
+        domain, provider = _checked_zone(domain), provider.strip().lower()
+        if len(name_servers) > _NAME_SERVERS_MAX:
+            raise BadRequest(f"there are {len(name_servers)} name servers (limit: {_NAME_SERVERS_MAX})")
+        servers = tuple(str(server_address(it)) for it in name_servers)
+        secret = msgspec.json.encode(checked_options(provider, options))
+        if len(secret) > _OPTIONS_MAX_BYTES:
+            raise BadRequest(f"the options take {len(secret):,} bytes (limit: {_OPTIONS_MAX_BYTES:,})")
+        record = DnsProvider(domain, provider, servers, time.time())
+        entry = AuditEntry(record.added_at, by, "cert dns add", domain, provider)
+        await self._store_credentials(record, secret.decode(), entry)
+        return record
+
+    async def remove_dns_provider(self, domain: str, *, by: str = "") -> None:
+        """Delete a domain's DNS provider, so that its wildcards are no longer renewed. Raises NotFound."""
+        domain = _checked_zone(domain)
+        if all(it.domain != domain for it in await self.dns_providers()):
+            raise NotConfigured(f"{domain} has no DNS provider; see `dws cert dns ls`")
+        entry = AuditEntry(time.time(), by, "cert dns rm", domain)
+        await write_records(self, [RecordWrite.of(DnsProvider(domain, removed_at=entry.at), ANY)], entry)
+
+    async def bind_account(self, key_id: str, mac_key: str, *, by: str = "") -> None:
+        """Order certificates with the external account (EAB) to which an authority's key belongs."""
+        key_id, mac_key = key_id.strip(), mac_key.strip().rstrip("=").replace("+", "-").replace("/", "_")
+        if not re.fullmatch(r"[!-~]{1,256}", key_id):
+            raise BadRequest("a key id must have 1 to 256 ASCII characters and no spaces")
+        if not re.fullmatch(r"[\w-]{16,1024}", mac_key, re.ASCII) or len(mac_key) % 4 == 1:
+            raise BadRequest("the MAC key must be 16 to 1,024 characters of Base64; copy it again")
+        entry = AuditEntry(time.time(), by, "cert bind", key_id)
+        await self._store_credentials(AccountBinding(key_id, entry.at), mac_key, entry)
+
+    async def unbind_account(self, *, by: str = "") -> None:
+        """Delete the key of `bind_account`. Raises NotFound."""
+        binding, version = await self.internal.setting(BINDING_PAGE, AccountBinding)
+        if binding is None or binding.removed_at:
+            raise NotConfigured("no external account is stored")
+        entry = AuditEntry(time.time(), by, "cert unbind", binding.key_id)
+        await write_records(self, [RecordWrite.of(AccountBinding(removed_at=entry.at), version)], entry)
+
+    async def _public_key(self) -> bytes:
+        if (public_key := await self.internal.cluster_public_key()) is None:
+            raise ConfigError(
+                "certificates need a cluster with keys, which encrypt their private keys, and a client with"
+                " its admin key (--keys or --key)"
+            )
+        return public_key
+
+    async def _store_credentials(self, record: Setting, secret: str, entry: AuditEntry) -> None:
+        from dws.auth.sealing import seal
+
+        sealed = seal(secret, await self._public_key())
+        await write_records(self, [RecordWrite.of(record, ANY, sealed)], entry)
 
     async def attach_certificate(
         self, host: str, chain: str | Path, key: str | Path, *, by: str = "", allow_losses: bool = False
@@ -61,12 +158,7 @@ class CertificateCalls(ClientCalls):
         """
         from dws.auth.tls_pair import TlsPair
 
-        host, now = validation.checked_host(host), time.time()
-        if (public_key := await self.internal.cluster_public_key()) is None:
-            raise ConfigError(
-                "certificates need a cluster with keys, which encrypt their private keys, and a client with"
-                " its admin key (--keys or --key)"
-            )
+        host, now, public_key = validation.checked_host(host), time.time(), await self._public_key()
         pair = await self._runner.offload(TlsPair.read, Path(chain), Path(key))
         details = pair.check(now)
         if details.not_after <= now:
@@ -138,6 +230,27 @@ class CertificateCalls(ClientCalls):
             raise Refused(f"the authority allows no order for {host} for {left_s:,.0f} s more: {order.error}")
         if order.claimed_until <= now:
             await save_order(self, replace(order, retry_at=0.0), version)
+
+
+def _checked_zone(text: str) -> str:
+    domain = validation.checked_host(text).removeprefix("*.")
+    if is_ip(domain):
+        raise BadName(f"{domain} is an IP address, which DNS-01 cannot prove; give a domain name")
+    return domain
+
+
+async def uncertified_hosts(client: CertificateCalls, hosts: Sequence[str]) -> list[CertificateInfo]:
+    """Return the state of those normalized host names at which HTTPS does not work, or not yet.
+
+    If one of the others has a new certificate, this waits until the gateways have loaded it.
+    """
+    offer = offer_of(await client.status())
+    config, infos = await client._certificate_states()
+    if pages := {records.page_of(it) for host in hosts if (it := certificate_for(config.certificates, host))}:
+        newest_at = max((it.record.modified for it in await client.stat(pages) if it), default=0.0)
+        if (left_s := newest_at + _LOADING_S - time.time()) > 0:
+            await client._runner.sleep(min(left_s, _LOADING_S))
+    return uncertified(config, infos, offer, hosts)
 
 
 async def read_orders(client: ClientCalls, hosts: Sequence[str]) -> list[tuple[Order, int]]:

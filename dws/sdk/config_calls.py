@@ -35,6 +35,7 @@ from dws.sdk.publication import action_removal_hazards, bucket_hazards, domain_h
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.authorities import check_certifiable
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import (
@@ -455,31 +456,41 @@ class ConfigCalls(ClientCalls):
     async def add_domain(
         self, host: str, *, to: str = "", redirect_to: str = "", previews: bool = False, by: str = "",
         allow_public: bool = False, allow_secret: Iterable[str] = (), is_reviewed: bool = False,
-        aliases: Sequence[str] = (), listings: bool = False,
+        aliases: Sequence[str] = (), listings: bool = False, certificate: str = "",
     ) -> Domain:  # fmt: skip
         """Publish the pages below the prefix `to` on a host name, or redirect it to the URL `redirect_to`.
 
         `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken. The
         prefix's bucket becomes a site, unless `set_bucket` has said that it is none. With `previews`, the
         wildcard `host` instead gives each preview of every site its own host name. A domain that has only
-        proxies can get a prefix too, and a name that was removed gets its passwords back. `aliases` and
-        `listings` are as in `set_domain`.
+        proxies can get a prefix too, and a name that was removed gets its passwords back. `aliases`,
+        `listings` and `certificate` are as in `set_domain`.
 
         Raises Unsafe if the domain would publish more than a site, such as `/`, or would lose a password,
         unless `allow_public` is set. `allow_secret` names the secret files that it may publish, by their
         paths below the prefix. Only a deploy, which has reviewed the change, passes `is_reviewed`.
         """
-        domain, version = await self._planned_domain(host, to, redirect_to, previews)
-        if aliases or listings:
-            aliases, listings = (*domain.aliases, *aliases), listings or domain.listings
-            wanted = replace(domain, aliases=aliases, listings=listings)
-            planned, domain = domain, await self._checked_domain(await self.internal.config(), wanted)
-            if version is None and domain != planned:
-                raise Refused(f"the domain {domain.host} exists with other settings; use `dws domain set`")
+        planned = await self._planned_domain(host, to, redirect_to, previews)
+        domain, version = await self._with_settings(*planned, certificate, aliases, listings), planned[1]
         if version is not None:
             entry = AuditEntry(time.time(), by, "domain add", domain.host, domain.target)
             consent = Consent.of(allow_secret, allow_public=allow_public)
             await self._point(domain, version, entry, consent, is_reviewed)
+        return domain
+
+    async def _with_settings(
+        self, planned: Domain, version: int | None, certificate: str, aliases: Sequence[str] = (),
+        listings: bool = False,
+    ) -> Domain:  # fmt: skip
+        """Return the result of `_planned_domain` with further settings, which an existing one must have."""
+        domain = replace(
+            planned, aliases=(*planned.aliases, *aliases), listings=listings or planned.listings,
+            certificate=certificate or planned.certificate,
+        )  # fmt: skip
+        if version is not None or domain != planned:
+            domain = await self._checked_domain(await self.internal.config(), domain)
+        if version is None and domain != planned:
+            raise Refused(f"the domain {domain.host} exists with other settings; use `dws domain set`")
         return domain
 
     async def _checked_domain(self, config: ClusterConfig, domain: Domain) -> Domain:
@@ -487,6 +498,7 @@ class ConfigCalls(ClientCalls):
         domain = checked_domain(config, domain, host_ids(status))
         for alias in domain.aliases:
             check_unreserved(alias, status)
+        check_certifiable(config, domain, status)
         return domain
 
     async def _point(
@@ -519,10 +531,11 @@ class ConfigCalls(ClientCalls):
         return []
 
     async def check_domain(
-        self, host: str, *, to: str = "", redirect_to: str = "", previews: bool = False
+        self, host: str, *, to: str = "", redirect_to: str = "", previews: bool = False, certificate: str = ""
     ) -> Domain:
         """Return the domain that `add_domain` would add, or raise its error. This changes nothing."""
-        return (await self._planned_domain(host, to, redirect_to, previews))[0]
+        planned = await self._planned_domain(host, to, redirect_to, previews)
+        return await self._with_settings(*planned, certificate)
 
     async def _planned_domain(
         self, host: str, to: str, redirect_to: str, previews: bool
@@ -559,7 +572,7 @@ class ConfigCalls(ClientCalls):
         self, host: str, *, hsts_s: int | None = None, by: str = "", to: str = "", allow_public: bool = False,
         allow_secret: Iterable[str] = (), allow_losses: bool = False,
         aliases: Sequence[str] | None = None, listings: bool | None = None,
-        rules: Sequence[Rule] | None = None,
+        rules: Sequence[Rule] | None = None, certificate: str | None = None,
     ) -> Domain:  # fmt: skip
         """Change the given settings of a domain. Raises NotFound, and Unsafe like `add_domain`.
 
@@ -571,8 +584,12 @@ class ConfigCalls(ClientCalls):
             aliases: All further host names that answer as `host` does, each with its own certificate.
             listings: Show the entries of a folder that has no index page.
             rules: All of the domain's rules, in order.
+            certificate: "acme", "internal" for the cluster's own authority, "off" for plain HTTP, or "" for
+                the default. Raises Refused if the running gateways could never serve the domain in that way.
         """
-        given: dict[str, Any] = {"aliases": aliases, "listings": listings, "rules": rules}
+        given: dict[str, Any] = {
+            "aliases": aliases, "listings": listings, "rules": rules, "certificate": certificate,
+        }  # fmt: skip
         changes = {name: it for name, it in given.items() if it is not None}
         sets_hsts = hsts_s is not None or not (to or changes)
         if sets_hsts:
@@ -583,7 +600,7 @@ class ConfigCalls(ClientCalls):
         domain = replace(old, hsts_s=old.hsts_s if hsts_s is None else hsts_s, **changes)
         if prefix != old.prefix:
             domain = replace(domain, prefix=prefix, redirect_to="", created_at=now, is_for_proxies=False)
-        if changes:
+        if changes or (hsts_s and domain.certificate):
             parts = domain.rule_parts if rules is None else None
             domain = await self._checked_domain(config, replace(domain, rule_parts=parts))
         consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)

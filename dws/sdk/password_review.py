@@ -92,7 +92,7 @@ async def new_password_hazards(
     """Return the hazards of a folder's first password. `meant` is the result of `meant_prefix`."""
     # A name that resembles a protected folder is that of its new neighbour, or else exposes nothing.
     is_mistaken = meant != prefix and (meant, previews) not in config.passwords
-    host, path = host_and_path(meant[1:])
+    host, path = host_and_path(meant[1:], config)
     if (domain := host and config.domain_of(host)) and not await _is_folder(client, config, meant):
         is_mistaken, meant = True, served_prefix(config, domain.host, path) or "the site's folder"
     if is_mistaken:
@@ -130,7 +130,7 @@ async def _addressed_passwords(
     """
     changes: list[SitePassword] = []
     for (prefix, previews), setting in config.passwords.items():
-        host, path = host_and_path(prefix[1:])
+        host, path = host_and_path(prefix[1:], config)
         target = served_prefix(config, host, path)
         if not (target and setting.users) or (target, previews) in config.passwords:
             continue
@@ -141,7 +141,8 @@ async def _addressed_passwords(
             # A removed record means that the password was applied there before, and has been ended since.
             olds = (config.records.get(page_of(it)) for it in copies)
             if not any(isinstance(it, SitePassword) and it.removed_at > _set_at(setting) for it in olds):
-                changes += copies + _removals(setting)
+                # A name without a dot may just as well be that of a future folder, which must stay protected.
+                changes += copies + (_removals(setting) if "." in host else [])
         elif host == proxy_host and not setting_for(config, target):
             changes += _copies(config, setting, target)
     return changes

@@ -11,6 +11,7 @@ from dws.hazards import Consent, require_accepted
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
+from dws.routing.domains import checked_domain
 from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
 from dws.sdk.config_calls import check_unreserved
 from dws.sdk.password_review import follow_domain
@@ -18,6 +19,7 @@ from dws.sdk.publication import proxy_removal_hazards, root_proxy_hazards
 from dws.sdk.site_calls import SiteCalls
 from dws.tenancy import proxies
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.authorities import check_certifiable
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import shown_prefix
 from dws.tenancy.proxies import HeaderRules
@@ -58,7 +60,8 @@ class _Stored:
         if proxy.host not in self.config.proxies:
             return [self.write_of(proxy.removed(now))]
         domain = self.config.domains[proxy.host]
-        if domain.is_for_proxies and not domain.needs_0_8 and self.config.proxies[proxy.host] == [proxy]:
+        is_unused = domain.is_for_proxies and not (domain.rules or domain.aliases)
+        if is_unused and self.config.proxies[proxy.host] == [proxy]:
             domain = replace(domain, removed_at=now)
         return [self.write_of(proxy.removed(now)), self.write_of(domain)]
 
@@ -72,7 +75,7 @@ class ProxyCalls(SiteCalls):
         body_max_bytes: int = 0, request_headers: HeaderRules | None = None,
         response_headers: HeaderRules | None = None, verify_tls: bool = True, error_page: bytes = b"",
         tls_name: str = "", default_host: str = "", by: str = "", allow_public: bool = False,
-        health_body: str = "",
+        health_body: str = "", certificate: str = "",
     ) -> ProxyInfo:  # fmt: skip
         """Pass the requests for a domain, or for a path of it, to HTTP servers. A new domain is added too.
 
@@ -94,6 +97,7 @@ class ProxyCalls(SiteCalls):
             tls_name: The name in the certificates of `https://` upstreams, if their addresses lack it.
             default_host: The name of the host of local addresses, if `on` is empty.
             allow_public: Do not raise Unsafe if the domain would lose a password or publish private files.
+            certificate: The source of a new domain's certificate, as in `set_domain`.
         """
         host, path = proxies.checked_name(name)
         parsed = proxies.checked_upstreams(upstreams, host)
@@ -105,6 +109,8 @@ class ProxyCalls(SiteCalls):
             tls_name=tls_name, health_body=health_body,
         )  # fmt: skip
         proxy = await self._checked(await self._with_request_headers(proxy, request_headers or {}))
+        if (known := stored.config.domains.get(host)) and certificate not in ("", known.certificate):
+            raise Refused(f"the domain {host} exists with another certificate; use `dws domain set`")
         if existing := stored.find(host, path):
             same = replace(
                 proxy, created_at=existing.created_at, changed_at=existing.changed_at,
@@ -115,20 +121,23 @@ class ProxyCalls(SiteCalls):
                 raise Refused(f"the proxy {proxy.name} already exists with other settings; {advice}")
             # Encrypted values cannot be compared, so they are stored again.
             return await self.set_proxy(name, request_headers=request_headers, by=by)
-        return await self._create(stored, proxy, error_page, by, Consent.of(allow_public=allow_public))
+        consent = Consent.of(allow_public=allow_public)
+        return await self._create(stored, proxy, error_page, certificate, by, consent)
 
     async def _create(
-        self, stored: _Stored, proxy: Proxy, error_page: bytes, by: str, consent: Consent
+        self, stored: _Stored, proxy: Proxy, error_page: bytes, certificate: str, by: str, consent: Consent
     ) -> ProxyInfo:
         config, notices = stored.config, []
-        domain = domain_for(config, proxy)
+        if (domain := domain_for(config, proxy)).host not in config.domains:
+            domain = checked_domain(config, replace(domain, certificate=certificate), {})
         # Even an unchanged domain is written, so that its concurrent removal is a conflict.
         records: list[Setting] = [domain]
         if domain.prefix and not proxy.path:
             check_gateways_serve(await self.status(), "a site in front of a proxy")
             require_accepted(await root_proxy_hazards(self, config, domain), consent)
         if domain.host not in config.domains:
-            check_unreserved(domain.host, await self.status())
+            check_unreserved(domain.host, status := await self.status())
+            check_certifiable(config, domain, status)
             # A client before 0.7.0 removes a domain without its proxies, which must not return.
             leftovers = (it for it in config.in_use(Proxy) if it.host == proxy.host and it.path != proxy.path)
             records += (it.removed(proxy.created_at) for it in leftovers)

@@ -137,8 +137,8 @@ DECLARATIONS: Final = (
     Setting("serve.acme_ca", "DWS_ACME_CA", "--acme-ca FILE", parse_path, None,
         "The PEM root certificate for connecting to a private authority.", _GATEWAYS),
     Setting("serve.https", "DWS_HTTPS", "--https", parsers.parse_bool, False,
-        "Serve HTTPS with the certificates that are stored in the cluster, without ordering any. Requires"
-        " keys.", _GATEWAYS, alias="is_https"),
+        "Serve HTTPS with attached certificates and those of the cluster's own authority, without ordering"
+        " any. Requires keys.", _GATEWAYS, alias="is_https"),
     Setting("serve.redirect_port", "DWS_REDIRECT_PORT", "--redirect-port PORT", parsers.parse_http_port, None,
         "A plain HTTP port that redirects to HTTPS and answers ACME challenges; -1 turns it off. The default"
         " is 80 for an HTTP gateway with --acme or --https.", _GATEWAYS),

@@ -5,13 +5,17 @@ from enum import StrEnum
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from dws.primitives.printable import shell_word
 from dws.protocol.limits import CERTIFICATE_WARNING_S
+from dws.protocol.messages import HttpsOffer
+from dws.tenancy.authorities import is_private_name, obstacle, wildcard_remedy
 from dws.tenancy.config import ClusterConfig, wildcard_for
-from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, Order
+from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, DNS_NOT_UPDATED, DNS_REFUSED, Order
 from dws.tenancy.records import HostCertificate
 from dws.tenancy.records.certificates import certificate_view
-from dws.tenancy.records.domains import CONSOLE_DOMAIN
+from dws.tenancy.records.domains import ACME, CONSOLE_DOMAIN, INTERNAL, OFF
 
 #: The ACME error types that mean that the authority did not reach a gateway under the host name.
 _NOT_REACHED: Final = ("dns", "connection", "unauthorized", "incorrectResponse", "tls")
@@ -22,16 +26,21 @@ _REMEDIES: Final = {
     ),
     "caa": "allow the authority in the domain's CAA records",
     "rateLimited": "follow the authority's instructions, if it gives any",
+    "externalAccountRequired": "store the key that the authority gave you with `dws cert bind`",
+    DNS_REFUSED: "correct the provider's options with `dws cert dns add`",
+    DNS_NOT_UPDATED: "check that the provider serves the zone, and that the zone's name servers follow it",
     ACCOUNT_DEACTIVATED: "let the gateway register a new account",
-    ACCOUNT_REJECTED: "ask the authority why it refuses the cluster's account",
+    ACCOUNT_REJECTED: "check any key of `dws cert bind`, or ask the authority why it refuses the account",
 }
 
 
 class CertificateState(StrEnum):
     NONE = "none"
     """There is no certificate, and no gateway has tried to order one."""
+    OFF = "off"
+    """The domain is served over plain HTTP."""
     PENDING = "pending"
-    """The first certificate is being ordered."""
+    """The first certificate from the chosen authority is being ordered."""
     FAILED = "failed"
     """There is no certificate, because the last order failed."""
     VALID = "valid"
@@ -68,10 +77,12 @@ def certificate_document(info: CertificateInfo) -> dict[str, object]:
 
 def certificate_for(certificates: Mapping[str, HostCertificate], host: str) -> HostCertificate | None:
     """Return the certificate for a host name. One that an operator attached takes precedence."""
-    exact = certificates.get(host)
-    if exact is not None and not exact.directory:
-        return exact
-    return certificates.get(wildcard_for(host), exact)
+    exact, wildcard = certificates.get(host), certificates.get(wildcard_for(host))
+    if exact is None or wildcard is None or not exact.directory:
+        return exact or wildcard
+    # A name gets no certificates of its own once a wildcard from the same authority covers it.
+    has_taken_over = wildcard.is_internal == exact.is_internal and wildcard.not_after > exact.not_after
+    return wildcard if has_taken_over or not wildcard.directory else exact
 
 
 def usable_certificates(config: ClusterConfig, public_key: str) -> dict[str, HostCertificate]:
@@ -85,64 +96,112 @@ def certificate_infos(
 ) -> list[CertificateInfo]:  # fmt: skip
     """Return the state of `hosts`, or of every domain and every other name with a certificate or an order.
 
-    A preview domain needs no certificate of its own, so it is listed only if it has one.
+    A preview domain needs no certificate of its own, so it is listed only if it has one or an order.
     """
     usable = usable_certificates(config, public_key)
     others = (host for host, order in orders.items() if order.account and not order.for_domain)
     infos = []
     known = {*config.domains_by_name, *config.certificates, *others} - {CONSOLE_DOMAIN}
     for host in sorted(known if hosts is None else hosts):
-        order, domain = orders.get(host, Order(host)).redated(now), config.domains.get(host)
-        if (certificate := certificate_for(usable, host)) is not None:
-            infos.append(_with_certificate(host, certificate, order, now))
-        elif host in config.certificates or not (domain and domain.is_for_previews):
-            infos.append(_without_certificate(order, certificate_for(config.certificates, host)))
+        order, domain = orders.get(host, Order(host)).redated(now), config.domains_by_name.get(host)
+        chosen, certificate = domain.certificate if domain else "", certificate_for(usable, host)
+        is_public = chosen == ACME or not (chosen or is_private_name(host))
+        if chosen == OFF:
+            infos.append(CertificateInfo(host, CertificateState.OFF))
+        elif certificate is None:
+            if host in config.certificates or order.account or not (domain and domain.is_for_previews):
+                infos.append(_without_certificate(config, order, is_public))
+        elif is_public if certificate.is_internal else chosen == INTERNAL and certificate.directory:
+            # The certificate of the former authority is served until the chosen one has issued its own.
+            pending = CertificateInfo(host, CertificateState.PENDING, certificate)
+            infos.append(_failed(config, order, certificate, now) if order.error and is_public else pending)
+        else:
+            infos.append(_with_certificate(config, certificate, order, now))
     return infos
 
 
-def _with_certificate(host: str, certificate: HostCertificate, order: Order, now: float) -> CertificateInfo:
-    state = CertificateState.EXPIRED if now >= certificate.not_after else CertificateState.EXPIRING
+def uncertified(
+    config: ClusterConfig, infos: Iterable[CertificateInfo], offer: HttpsOffer | None, hosts: Iterable[str]
+) -> list[CertificateInfo]:
+    """Return those of `hosts` at which HTTPS does not work. The state is PENDING if a wait will help."""
+    known, found = {it.host: it for it in infos}, []
+    for host in sorted(set(hosts)):
+        domain = config.domain_of(host)
+        chosen = domain.certificate if domain else ""
+        # A preview is listed only once its order has begun, and never if a wildcard covers it.
+        info = known.get(host) or known.get(wildcard_for(host), CertificateInfo(host, CertificateState.NONE))
+        if info.state is CertificateState.NONE:
+            problem = offer and obstacle(config, host, chosen, offer)
+            if offer is None or (problem and offer.has_files):
+                continue  # A reverse proxy or the gateway's files provide the certificate.
+            reason, remedy = problem or ("", "")
+            state = CertificateState.NONE if problem else CertificateState.PENDING
+            info = replace(info, state=state, reason=reason, remedy=remedy)
+        if info.state not in (CertificateState.OFF, CertificateState.VALID, CertificateState.EXPIRING):
+            found.append(info)
+    return found
+
+
+def _with_certificate(
+    config: ClusterConfig, certificate: HostCertificate, order: Order, now: float
+) -> CertificateInfo:
+    host, state = order.host, _troubled_state(certificate, now)
     if not certificate.directory:
         if now >= max(certificate.renew_at, certificate.not_after - CERTIFICATE_WARNING_S):
             reason = "dws does not renew a certificate that was attached"
             remedy = f"replace it with `dws cert attach`, or remove it: dws cert rm '{certificate.host}'"
             return CertificateInfo(host, state, certificate, "attached", reason, remedy)
     elif order.error and now >= certificate.renew_at:
-        return _failed(order, state, certificate)
-    elif now >= (certificate.renew_at + certificate.not_after) / 2:
-        remedy = f"start a gateway with --acme, or if the name is no longer used: dws cert rm {host}"
+        return _failed(config, order, certificate, now)
+    elif now >= certificate.overdue_at:
+        step = "check that the cluster accepts writes" if certificate.is_internal else _ordering_step(host)
+        remedy = f"{step}, or if the name is no longer used: dws cert rm {shell_word(host)}"
         return CertificateInfo(host, state, certificate, "notRenewed", "no gateway has renewed it", remedy)
-    elif certificate.other_directory:
+    elif certificate.other_directory and not certificate.is_internal:
         reason = f"it is from {certificate.directory}, but a gateway uses {certificate.other_directory}"
-        remedy = f"correct --acme-directory, or replace it now: dws cert renew {host} (or --all)"
+        remedy = f"correct --acme-directory, or replace it now: dws cert renew {shell_word(host)} (or --all)"
         return CertificateInfo(host, CertificateState.VALID, certificate, "otherAuthority", reason, remedy)
     return CertificateInfo(host, CertificateState.VALID, certificate)
 
 
-def _without_certificate(order: Order, unusable: HostCertificate | None) -> CertificateInfo:
+def _ordering_step(host: str) -> str:
+    return "start a gateway with --acme" + " and add a DNS provider" * host.startswith("*.")
+
+
+def _troubled_state(certificate: HostCertificate | None, now: float) -> CertificateState:
+    if certificate is None:
+        return CertificateState.FAILED
+    return CertificateState.EXPIRED if now >= certificate.not_after else CertificateState.EXPIRING
+
+
+def _without_certificate(config: ClusterConfig, order: Order, is_public: bool) -> CertificateInfo:
     if order.error:
-        return _failed(order, CertificateState.FAILED, None)
+        return _failed(config, order, None, 0.0)
     if order.account:
         return CertificateInfo(order.host, CertificateState.PENDING)
-    if unusable is not None:
+    if (unusable := certificate_for(config.certificates, order.host)) is not None:
         reason = "its private key was stored under another key file"
         remedy = "give the nodes that key file, or else attach the certificate again or remove it"
         if unusable.directory:
             remedy = "give the nodes that key file, or let a gateway with --acme order a new certificate"
         return CertificateInfo(order.host, CertificateState.FAILED, None, "otherKeyFile", reason, remedy)
-    if order.host.startswith("*."):
-        reason = "a wildcard certificate cannot be ordered by HTTP-01"
-        remedy = "attach your own with `dws cert attach`"
+    if order.host.startswith("*.") and is_public and not config.dns_provider_of(order.host):
+        reason, remedy = "a wildcard needs a DNS provider", wildcard_remedy(order.host)
         return CertificateInfo(order.host, CertificateState.NONE, None, "wildcard", reason, remedy)
     return CertificateInfo(order.host, CertificateState.NONE)
 
 
-def _failed(order: Order, state: CertificateState, certificate: HostCertificate | None) -> CertificateInfo:
-    remedy = _REMEDIES.get(order.error_kind, "correct the cause")
-    if order.error_kind in _NOT_REACHED:
+def _failed(
+    config: ClusterConfig, order: Order, certificate: HostCertificate | None, now: float
+) -> CertificateInfo:
+    remedy, name = _REMEDIES.get(order.error_kind, "correct the cause"), shell_word(order.host)
+    if order.error_kind in _NOT_REACHED and config.dns_provider_of(order.host):
+        remedy = "check that the provider's zone is the one that the authority sees in the DNS"
+    elif order.error_kind in _NOT_REACHED:
         remedy = f"point all A and AAAA records of {order.host} at gateways, and open port 80 to the internet"
-    remedy += f"; then wait for the next attempt, or run `dws cert retry {order.host}`"
+    remedy += f"; then wait for the next attempt, or run `dws cert retry {name}`"
     if not order.for_domain:
-        remedy += f". If no gateway has this name any more, run `dws cert rm {order.host}`"
+        remedy += f". If no gateway has this name any more, run `dws cert rm {name}`"
+    state = _troubled_state(certificate, now)
     retry_at = max(order.retry_at, order.blocked_until)
     return CertificateInfo(order.host, state, certificate, order.error_kind, order.error, remedy, retry_at)

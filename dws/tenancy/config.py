@@ -27,6 +27,7 @@ from dws.tenancy.records import (
     page_of,
     setting_of,
 )
+from dws.tenancy.records.certificates import AccountBinding, DnsProvider
 from dws.tenancy.records.domains import joined_domain
 from dws.tenancy.records.marks import mark_in
 from dws.tenancy.records.registry import removal_time, required_prefixes
@@ -143,6 +144,8 @@ class ClusterConfig:
             if it.host in self.domains_by_name or not it.for_domain
         }  # fmt: skip
         """The certificates in use. That of a removed domain is used again if the domain is added again."""
+        self.dns_providers = {it.domain: it for it in self.in_use(DnsProvider)}
+        self.binding = next(iter(self.in_use(AccountBinding)), None)
         has_private_bucket = any(it.public is False for it in self.buckets.values())
         self.has_private = bool(self.private or self.withheld or has_private_bucket)
 
@@ -198,3 +201,9 @@ class ClusterConfig:
     def domain_of(self, host: str) -> Domain | None:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
         return self.domains_by_name.get(host) or self.domains_by_name.get(wildcard_for(host))
+
+    def dns_provider_of(self, host: str) -> DnsProvider | None:
+        """Return the DNS provider of the longest domain that is a normalized host name or is above it."""
+        while host and host not in self.dns_providers:
+            host = host.partition(".")[2]
+        return self.dns_providers.get(host)

@@ -18,10 +18,15 @@ from dws.protocol.names import ACME_PREFIX
 
 ORDERS: Final = f"{ACME_PREFIX}orders/"
 ACCOUNTS: Final = f"{ACME_PREFIX}accounts/"
+#: Each page in this folder stands for a TXT record that a gateway may have published, until it is removed.
+TXT_RECORDS: Final = f"{ACME_PREFIX}records/"
 PREVIEW_BUDGET: Final = f"{ACME_PREFIX}previews"
 #: The error kinds for an account that its holder has deactivated, and for any other refusal of the account.
 ACCOUNT_DEACTIVATED: Final = "accountDeactivated"
 ACCOUNT_REJECTED: Final = "accountRejected"
+#: The error kinds for a DNS provider that does not take a record, and for name servers that do not serve it.
+DNS_REFUSED: Final = "dnsProvider"
+DNS_NOT_UPDATED: Final = "dnsNotUpdated"
 CLAIM_S: Final = 10.0
 _DOCUMENT: Final = "order"
 
@@ -36,7 +41,8 @@ class Order(Struct, frozen=True, omit_defaults=True):
         claimed_until: When another gateway may take the order over, or 0 if nobody works on it.
         url: The authority's URL for the order, once it has been placed.
         sealed_key: The private key of the certificate to be, encrypted for the cluster.
-        challenge: The response to the HTTP-01 challenge: its token, a dot, and the account key's thumbprint.
+        challenge: The value of the TXT record for DNS-01, or the response to HTTP-01: the challenge's token,
+            a dot, and the account key's thumbprint.
         failures: The number of consecutive failed attempts.
         error_kind: The last failure's ACME error type, such as `dns`, or one of dws's own.
         retry_at: The end of the backoff after the last failure.
@@ -44,6 +50,7 @@ class Order(Struct, frozen=True, omit_defaults=True):
         placed_at: When the order at `url` was placed.
         rejections_until: When the authority's rate limit will have forgotten all rejected attempts.
         visit_retries: How often a visitor has shortened the backoff.
+        credentials: Identifies the DNS provider and the account binding of the last attempt.
     """
 
     host: str
@@ -63,6 +70,7 @@ class Order(Struct, frozen=True, omit_defaults=True):
     placed_at: float = 0.0
     rejections_until: float = 0.0
     visit_retries: int = 0
+    credentials: str = ""
 
     @property
     def page(self) -> str:

@@ -17,6 +17,7 @@ from dws.protocol.urls import normalize_path
 from dws.tenancy.records import DOCUMENT, Proxy, ProxyUpstream, extra_of
 from dws.tenancy.upstreams import Upstream, parse_upstream, why_forbidden
 from dws.tenancy.validation import checked_host
+from patterns.address import is_ipv6
 
 HeaderRules = Mapping[str, str | None]
 
@@ -41,7 +42,7 @@ def checked_name(text: str) -> tuple[str, str]:
     host, _, path = re.sub(r"(?i)^https?://", "", text.strip()).partition("/")
     invalid = f"invalid proxy name {text[:80]!r}"
     path = path.removesuffix("*")
-    if not host or ":" in host or re.search(r"[*?#]", path):
+    if not host or (":" in host and not is_ipv6(host)) or re.search(r"[*?#]", path):
         example = "such as git.example.org or shop.example.org/api"
         raise BadName(f"{invalid}: expected HOST or HOST/PATH without a port, query or pattern, {example}")
     try:

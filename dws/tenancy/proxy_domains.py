@@ -9,7 +9,7 @@ from dws.protocol.limits import PROXIES_MAX
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.passwords import checked_prefix, overlap, password_prefix
 from dws.tenancy.proxies import checked_name
-from dws.tenancy.records import Domain, Proxy
+from dws.tenancy.records import DOMAINS, Domain, Proxy
 from dws.tenancy.records.proxies import domain_scope
 from dws.tenancy.redirects import HOPS_MAX
 
@@ -82,7 +82,7 @@ def resolved_prefix(config: ClusterConfig, text: str, *, is_removal: bool = Fals
     A host name that is no domain yet stands for the folder of that name, until the domain is added. A
     domain's own passwords outlast its proxies, so they can still be changed and removed.
     """
-    host, path = host_and_path(text)
+    host, path = host_and_path(text, config)
     if not host:
         return checked_prefix(text)
     scope, served, is_url = domain_scope(host, path), served_prefix(config, host, path), "://" in text
@@ -104,10 +104,15 @@ def check_target(text: str) -> None:
         checked_prefix(text)
 
 
-def host_and_path(text: str) -> tuple[str, str]:
-    """Split `HOST/PATH` or a URL, without its port and query. Return two empty strings for other text."""
+def host_and_path(text: str, config: ClusterConfig | None = None) -> tuple[str, str]:
+    """Split `HOST/PATH` or a URL, without its port and query. Return two empty strings for other text.
+
+    Outside of a URL, a name without a dot is a folder, unless `config` knows it as a domain.
+    """
     address = re.split("[?#]", text.strip())[0]
     try:
-        return checked_name(re.sub(r"(?i)^((?:https?://)?[^/:]+):\d+(?=/|$)", r"\1", address))
+        host, path = checked_name(re.sub(r"(?i)^((?:https?://)?([^/:]+|\[.*\])):\d+(?=/|$)", r"\1", address))
     except BadName:
         return "", ""
+    is_known = config and (host in config.domains_by_name or DOMAINS + host in config.records)
+    return (host, path) if is_known or re.search("[.:]", host) or "://" in address else ("", "")

@@ -6,6 +6,7 @@ Every function raises BadName or BadRequest with the reason.
 import re
 from collections.abc import Iterable
 from functools import lru_cache
+from ipaddress import ip_address
 from typing import Final
 from urllib.parse import quote, urlsplit
 
@@ -17,7 +18,7 @@ from dws.protocol.names import normalize_prefix, setting_error
 from dws.tenancy.records import ROOT, AccessKey, CorsRule
 from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.upstreams import parse_upstream
-from patterns.address import bracketed
+from patterns.address import bracketed, is_ipv6, plain_host
 
 NEW_BUCKET_RULE: Final = (
     "3 to 63 lowercase letters and digits, with hyphens or single dots between them, and must not look like"
@@ -143,20 +144,30 @@ def _checked_prefix(text: str) -> str:
         raise BadName(str(error)) from None
 
 
-def could_be_domain(host: str) -> bool:
-    """Return False for an IP address or a name of one label, by which a node must always stay reachable."""
+def is_dns_name(host: str) -> bool:
+    """Return False for an IP address or a name of one label, at which dws's own routes stay reachable."""
     return "." in host and ":" not in host and not host.rpartition(".")[2].isdigit()
 
 
 def checked_host(text: str) -> str:
-    """Return a domain's host name as browsers send it: in lower case, with Unicode labels in Punycode."""
+    """Return a domain's host name as browsers send it: in lower case, with Unicode labels in Punycode.
+
+    An IPv6 address gets its shortest spelling, without brackets.
+    """
     given = text.strip()
+    if is_ipv6(given) and "%" not in given:
+        return plain_host(given)
     if "/" in given or ":" in given:
         raise BadName(f"invalid host name {text[:80]!r}: give the name alone, without scheme, port or path")
     wildcard = "*." if given.startswith("*.") else ""
     host = wildcard + _ascii_host(given.removeprefix(wildcard))
-    if not could_be_domain(host):
-        raise BadName(f"invalid host name {text[:80]!r}: expected a DNS name such as shop.example.org")
+    # Browsers take every name that ends with a number for an IPv4 address.
+    if host.rpartition(".")[2].isdigit():
+        try:
+            ip_address(host)
+        except ValueError:
+            expected = "a name such as shop.example.org, or an address such as 192.168.1.5"
+            raise BadName(f"invalid host name {text[:80]!r}: expected {expected}") from None
     return host
 
 

@@ -307,7 +307,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
                 ),
             ],
             [SilentPair("web-1", "web-2", 12.5)],
-            front_ends=[messages.FrontEndStatus(*GATEWAY, "dead", 7.5)],
+            front_ends=[messages.FrontEndStatus(*GATEWAY, "dead", 7.5, https=messages.HttpsOffer())],
             etcd=[messages.EtcdMemberStatus("8e9e05c52164694d", "a", "https://192.0.2.1:5604", "healthy")],
         ),
         None,

@@ -219,7 +219,9 @@ def test_host_has_a_readable_record_of_every_kind(tmp_path: Path) -> None:
     with closing(LmdbCatalogStore(tmp_path / "host" / "balancer")) as store:
         records = [it for it in store.load() if isinstance(it, Record) and it.name.startswith(CONFIG_PREFIX)]
     # No release has stored these kinds yet. The archive of the next one must have them.
-    unreleased = {f"{CONFIG_PREFIX}domain-rules/", f"{CONFIG_PREFIX}domain-guards/"}
+    unreleased = {
+        CONFIG_PREFIX + it for it in ("domain-rules/", "domain-guards/", "dns-providers/", "acme-binding")
+    }
     assert {record_kind(it.name).prefix for it in records} == KINDS.keys() - {BACKUP_PREFIX, *unreleased}
     typed = [it for it in records if record_kind(it.name).record_type]
     assert [it.name for it in typed if record_kind(it.name).read(it) is None] == []

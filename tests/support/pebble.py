@@ -20,7 +20,12 @@ needs_pebble = pytest.mark.skipif(not shutil.which("pebble"), reason="needs pebb
 
 
 class Pebble(AcmeServer):
-    def __init__(self, directory: Path, stack: ExitStack, lifetime_s: int = 90 * 86_400) -> None:
+    """It asks `name_server` instead of the mock, if given. With `mac_keys`, it demands account binding."""
+
+    def __init__(
+        self, directory: Path, stack: ExitStack, lifetime_s: int = 90 * 86_400, name_server: str = "",
+        mac_keys: dict[str, str] | None = None,
+    ) -> None:  # fmt: skip
         super().__init__(directory, stack)
         self._trust = ssl.create_default_context(cafile=self.api_root)
         self._port, management, dns, self._dns_management = free_ports(4)
@@ -28,13 +33,15 @@ class Pebble(AcmeServer):
             "listenAddress": f"127.0.0.1:{self._port}", "managementListenAddress": f"127.0.0.1:{management}",
             "certificate": str(self.api_root), "privateKey": str(self._api_key), "httpPort": self.http_port,
             "tlsPort": self.http_port, "certificateValidityPeriod": lifetime_s,
+            "externalAccountBindingRequired": bool(mac_keys), "externalAccountMACKeys": mac_keys or {},
         }  # fmt: skip
         (directory / "pebble.json").write_text(json.dumps({"pebble": settings}))
         mock_dns = [
             "pebble-challtestsrv", "-dns01", f"127.0.0.1:{dns}", "-defaultIPv6", "", "-http01", "",
             "-https01", "", "-tlsalpn01", "", "-management", f"127.0.0.1:{self._dns_management}",
         ]  # fmt: skip
-        pebble = ["pebble", "-config", str(directory / "pebble.json"), "-dnsserver", f"127.0.0.1:{dns}"]
+        name_server = name_server or f"127.0.0.1:{dns}"
+        pebble = ["pebble", "-config", str(directory / "pebble.json"), "-dnsserver", name_server]
         # By default, pebble adds random delays and failures to test its clients.
         quick = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0", "PEBBLE_AUTHZREUSE": "0"}
         log = stack.enter_context((directory / "pebble.log").open("wb"))

@@ -79,3 +79,27 @@ def test_certificate_lookup_prefers_attached_then_wildcard_then_acme(
     stored: list[HostCertificate], host: str, expected: HostCertificate | None
 ) -> None:
     assert certificate_for({it.host: it for it in stored}, host) == expected
+
+
+@pytest.mark.parametrize(
+    ("chosen", "directory", "order", "state"),
+    [
+        ("internal", "https://ca", FAILED, "pending"),
+        ("internal", "internal", None, "valid"),
+        ("", "internal", BEGUN, "pending"),
+        ("acme", "internal", FAILED, "expiring"),
+        ("off", "https://ca", FAILED, "off"),
+    ],
+)
+def test_state_follows_the_chosen_authority(chosen, directory, order, state) -> None:
+    [info] = infos([replace(DOMAIN, certificate=chosen), replace(ORDERED, directory=directory)], order)
+    assert info.state == state
+
+
+@pytest.mark.parametrize(
+    ("directory", "days", "is_used"),
+    [("https://ca", 91, True), ("https://ca", 89, False), ("internal", 91, False)],
+)
+def test_an_ordered_wildcard_takes_over_only_from_its_own_kind(directory, days, is_used) -> None:
+    wildcard = replace(WILDCARD, directory=directory, not_after=days * DAY_S)
+    assert (certificate_for({HOST: ORDERED, wildcard.host: wildcard}, HOST) is wildcard) == is_used

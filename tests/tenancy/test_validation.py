@@ -40,7 +40,7 @@ def test_valid_input_is_normalized(check: Callable[[str], str], text: str, expec
     ("check", "texts"),
     [
         (checked_bucket, ["", "//", "a/b", "..", "_dws", "_dws-releases", "a\n b", "x" * 256]),
-        (checked_host, ["", "localhost", "192.0.2.1", "::1", "a.test:80", "https://a.test", "a.test/x", "*"]),
+        (checked_host, ["", "a.test:80", "https://a.test", "a.test/x", "*"]),
         (
             checked_host,
             ["a..test", "a b.test", "-a.test", "a.*.test", "*a.test", f"{'a' * 64}.test", "xn--a.test"],

@@ -11,6 +11,7 @@ from dws.cli import output, prompts, times
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import grouped
 from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
+from dws.cli.tenancy.certificates import certificate_option
 from dws.primitives.pasted import checked_text
 from dws.primitives.units import is_off
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
@@ -125,18 +126,20 @@ Examples:
 )
 @click.argument("name")
 @click.argument("upstreams", metavar="UPSTREAM...", nargs=-1, required=True)
+@certificate_option()
 @prompts.allow_public_option
 @_options
 def add(
-    session: Session, /, name: str, upstreams: tuple[str, ...], allow_public: bool, **given: Unpack[_Options]
-) -> None:
+    session: Session, /, name: str, upstreams: tuple[str, ...], allow_public: bool, certificate: str | None,
+    **given: Unpack[_Options],
+) -> None:  # fmt: skip
     """Pass the requests for a domain, or for a path of it, to HTTP servers.
 
     An UPSTREAM is a URL, HOST:PORT, :PORT, a container's name or unix:PATH. Several upstreams take turns. The
     command adds the domain if it is new, and says what each upstream answered.
     """
     # Imported late, so that `--help` does not load the client.
-    from dws.cli.deploys.certificate_wait import wait_for_certificates
+    from dws.cli.deploys.certificate_wait import wait_for_hosts
     from dws.cli.deploys.site_urls import SiteUrls
 
     with session.client() as client:
@@ -148,12 +151,13 @@ def add(
             response_headers=_rules(given["response_header"], given["remove_response_header"]),
             verify_tls=given["verify_tls"] is not False, error_page=_html(given["error_page"]) or b"",
             tls_name=given["tls_name"] or "", default_host=_own_host(session), allow_public=allow_public,
-            health_body=given["health_body"] or "",
+            health_body=given["health_body"] or "", certificate=certificate or "",
         )  # fmt: skip
         _report(info)
-        _report_surroundings(client, client.internal.config(), info.proxy)
-    wait_for_certificates(session, [info.proxy.host])
-    urls = SiteUrls(session, info.proxy.path, [Domain(info.proxy.host)])
+        _report_surroundings(client, config := client.internal.config(), info.proxy)
+        wait_for_hosts(client, [info.proxy.host])
+    chosen = config.domains.get(info.proxy.host, Domain("")).certificate
+    urls = SiteUrls(session, info.proxy.path, [Domain(info.proxy.host, certificate=chosen)])
     if session.json:
         output.emit_json(info.document | {"urls": urls.live()})
     else:

@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 import click
 from msgspec.structs import asdict
@@ -20,6 +19,7 @@ from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
+from dws.cli.tenancy.certificates import certificate_option
 from dws.deploy.deploy import not_fatal
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.review import Changes
@@ -95,6 +95,7 @@ Examples:
     help="Serve the site on this host name. A new top-level folder becomes a private bucket. Requires an"
     " admin key. Repeatable.",
 )  # fmt: skip
+@certificate_option()
 @click.option(
     "--keep", metavar="N", type=click.IntRange(1, KEEP_MAX),
     help="Number of releases to keep, including the active one.  [default: unchanged; initially 10]",
@@ -113,7 +114,8 @@ Examples:
 def deploy(
     session: Session, /, source: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
-    message: str, domains: tuple[str, ...], include_hidden: bool, dry_run: bool, **accepted: Any,
+    message: str, domains: tuple[str, ...], include_hidden: bool, dry_run: bool, certificate: str | None,
+    **accepted: Any,
 ) -> int:  # fmt: skip
     """Deploy a directory or zip as a new release of a site.
 
@@ -146,15 +148,16 @@ def deploy(
                 plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
                 preview=preview if preview_name is None else preview_name,
                 confirm=prompts.confirmation(may_ask=may_ask, before_asking=bar.close), dry_run=dry_run,
-                **accepted,
+                certificate=certificate or "", **accepted,
             )  # fmt: skip
         if result.changes is not None:
             _report_dry_run(session, prefix, result, result.changes, domains)
             return exits.OK
         serving, redirects = _domains_after_deploy(site)
-    if client := _optional_client(session):
-        hosts = [*domains, urlsplit(result.release.preview_url).hostname]
-        wait_for_certificates(session, filter(None, hosts))
+        previewed = result.release.number if result.release.preview_url else 0
+        if serving or previewed:
+            wait_for_certificates(lambda: site.uncertified(previewed))
+    client = _optional_client(session)
     urls = SiteUrls(session, prefix, serving)
     _report(session, prefix, result, urls, redirects)
     if not result.release.preview_url and (advice := urls.port_advice()):

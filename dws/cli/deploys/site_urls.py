@@ -9,8 +9,10 @@ from dws.deploy.domains import url_on_domain
 from dws.deploy.preview_links import at_gateway, running_gateway_url
 from dws.deploy.site import ReleaseInfo
 from dws.errors import DwsError
+from dws.protocol.messages import ClusterStatus
 from dws.protocol.public_names import is_local_name
-from dws.tenancy.records import Domain
+from dws.tenancy.authorities import offer_of
+from dws.tenancy.records.domains import OFF, Domain
 
 
 class SiteUrls:
@@ -54,6 +56,9 @@ class SiteUrls:
             is_https = self._uses_cluster_certificates or self._settings.get("serve.tls_cert")
             scheme = "https" if is_https or domain.host in self._secure_hosts else "http"
             port = self._settings.get("serve.port")
+        if scheme == "https" and domain.certificate == OFF:
+            offer = self._status and offer_of(self._status)
+            scheme, port = "http", offer.plain_port if offer else None
         return url_on_domain(domain, path, scheme, port)
 
     @property
@@ -71,15 +76,20 @@ class SiteUrls:
     def _https_gateway(self) -> str:
         return self._running_gateway if self._running_gateway.startswith("https:") else ""
 
-    @cached_property
+    @property
     def _running_gateway(self) -> str:
         """The URL that a running gateway reports, or ""."""
+        return running_gateway_url(self._status) if self._status else ""
+
+    @cached_property
+    def _status(self) -> ClusterStatus | None:
         try:
             with self._session.client() as client:
-                return running_gateway_url(client.status())
+                return client.status()
         except DwsError as error:  # the command itself has succeeded
-            output.warn(f"could not look up the gateway's URL: {error}")
-            return ""
+            if not self._session.gateway:  # a key for deploys may not ask
+                output.warn(f"could not look up the gateway's URL: {error}")
+            return None
 
     @cached_property
     def _secure_hosts(self) -> set[str]:

@@ -28,7 +28,7 @@ from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.records import Rule
-from dws.tenancy.validation import checked_host, could_be_domain
+from dws.tenancy.validation import checked_host, is_dns_name
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_files import SiteFiles
 from dws.web.base.sites.snapshots import Snapshots
@@ -66,7 +66,7 @@ async def explain(session: Session, address: str, method: str, headers: Sequence
         port = url.port
     except ValueError as error:
         raise BadRequest(f"invalid URL {address[:80]!r}: {error}") from None
-    host = checked_host(name) if could_be_domain(name := url.hostname or "") else name
+    host = checked_host(name) if is_dns_name(name := url.hostname or "") else name
     path = normalize_path(unquote(raw_path := quote(url.path or "/", f"{SAFE_IN_PATH}%")))
     fields = [it.partition(":") for it in headers]
 
@@ -119,7 +119,7 @@ def _routed_host(
         return ""
     if (domain := config.domain_of(host)) and domain.is_for_previews:
         raise _unknown("it is for a preview; give the URL of the live site")
-    if not (domain or is_site or is_local_name(host)) and could_be_domain(host):
+    if not (domain or is_site or is_local_name(host)) and is_dns_name(host):
         raise _unknown(f"{host} is not a domain of this cluster, so each gateway's own settings decide")
     return host
 

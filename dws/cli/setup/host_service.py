@@ -15,6 +15,7 @@ from dws.auth.keys import ClusterKeys, admin_key
 from dws.backup.recovery.completion import complete
 from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
 from dws.cli import output
+from dws.cli.deploys.certificate_wait import wait_for_hosts
 from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.nodes.node_settings import Values
 from dws.cli.progress import ProgressBar
@@ -81,7 +82,7 @@ def _report_gateway(front: Front) -> None:
         output.say(f"the dashboard is at {front.plain.url('http')}/_dws/")
 
 
-def _report_public_urls(gateway: Values) -> None:
+def _report_public_urls(gateway: Values, client: Client) -> None:
     """Show the URLs of deploys, S3 and the console, and the DNS records that lead to this host."""
     if not gateway["hostname"]:
         output.say("to serve S3 and the console on the gateway's port, run: dws setup --hostname NAME")
@@ -99,6 +100,8 @@ def _report_public_urls(gateway: Values) -> None:
         output.say("add these DNS records, and the same for the domains of your sites:")
         for record in dns_records(names.in_dns, [address for _, address in interface_addresses()]):
             output.say(f"  {record}")
+        if front.https.is_https:
+            wait_for_hosts(client, names.in_dns)
     else:
         output.say("to give deploys, S3 and the console public names, run: dws setup --hostname NAME")
 
@@ -313,7 +316,7 @@ def _report(
     gateway = gateway_settings(host, seen.roster.settings) if GATEWAY in host.nodes else None
     _report_running(status, Front.of(gateway) if gateway else None, this_host(seen.roster).address)
     if gateway:
-        _report_public_urls(gateway)
+        _report_public_urls(gateway, store.client)
     if options.hostname:
         _report_first_admin_key(store.client, may_create=not may_restore)
     for each in seen.roster.hosts:

@@ -1,20 +1,40 @@
 """The `dws cert` commands, which show and manage the TLS certificates that the gateways share."""
 
-from collections.abc import Iterable
+import sys
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any, Final
 
 import click
 
 from dws.cli import output, prompts
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
+from dws.cli.tenancy.credential_files import credential_text
+from dws.primitives.pasted import unquoted
 from dws.tenancy.certificates import CertificateInfo, certificate_document
+from dws.tenancy.records import view_of
+from dws.tenancy.records.domains import CERTIFICATE_SOURCES
+
+#: The value of --certificate that returns a domain to the default.
+AUTO: Final = "auto"
+
+
+def certificate_option(*more_choices: str) -> Callable[[Any], Any]:
+    """Return the option --certificate of the commands that add or change a domain."""
+    return click.option(
+        "--certificate", type=click.Choice([*CERTIFICATE_SOURCES, *more_choices], case_sensitive=False),
+        help="Order the domain's certificate, sign it with the cluster's own authority, or serve plain HTTP."
+        "  [default: internal for private names, otherwise acme]",
+    )  # fmt: skip
 
 
 @click.group(
     epilog="""\b
 Examples:
   dws cert ls
+  dws cert root > dws-root.pem
+  dws cert dns add example.org cloudflare auth_token
   dws cert attach '*.example.org' fullchain.pem privkey.pem
   dws cert retry shop.example.org
 """
@@ -100,9 +120,8 @@ def renew(session: Session, /, hosts: tuple[str, ...], wants_all: bool) -> None:
         raise click.UsageError("pass either host names or --all")
     with session.client() as client:
         if wants_all:
-            hosts = tuple(
-                it.host for it in client.certificates() if it.certificate and it.certificate.directory
-            )
+            in_use = (it.certificate for it in client.certificates())
+            hosts = tuple(dict.fromkeys(it.host for it in in_use if it and it.directory))
         for host in hosts:
             client.renew_certificate(host)
     output.say(f"requested the renewal of {output.counted(len(hosts), 'certificate')}; see `dws cert ls`")
@@ -117,6 +136,113 @@ def retry(session: Session, /, host: str) -> None:
     with session.client() as client:
         client.retry_certificate(host)
     output.say(f"a gateway now orders a certificate for {output.printable(host)}; see `dws cert ls`")
+
+
+@cert.command(epilog="\b\nExamples:\n  dws cert root > dws-root.pem\n")
+@client_options
+@pass_session
+def root(session: Session, /) -> None:
+    """Print the root certificate of the cluster's own authority.
+
+    Clients need it to trust internal certificates. It stays the same as long as the cluster keeps its key
+    file.
+    """
+    with session.client() as client:
+        output.data(client.root_certificate().rstrip())
+
+
+@cert.command(epilog="\b\nExamples:\n  dws cert bind KEY_ID\n  dws cert bind --remove\n")
+@click.argument("key_id", required=False)
+@click.option("--remove", is_flag=True, help="Delete the stored key.")
+@client_options
+@pass_session
+def bind(session: Session, /, key_id: str | None, remove: bool) -> None:
+    """Store the key for an authority that needs external account binding (EAB).
+
+    The MAC key is asked for, or is read from standard input.
+    """
+    if bool(key_id) == remove:
+        raise click.UsageError("pass either a key id or --remove")
+    secrets = _read_secrets(["MAC key"] if key_id else [])
+    with session.client() as client:
+        if key_id:
+            client.bind_account(key_id, secrets["MAC key"])
+        else:
+            client.unbind_account()
+    output.say("removed the external account" if remove else "new orders now use the external account")
+
+
+@cert.group(epilog="\b\nExamples:\n  dws cert dns add example.org cloudflare auth_token\n  dws cert dns ls\n")
+def dns() -> None:
+    """Add, list and remove the DNS providers for the DNS-01 challenge.
+
+    With a provider, wildcards get certificates, and so do hosts that the internet cannot reach.
+    """
+
+
+@dns.command(
+    "add",
+    epilog="""\b
+Examples:
+  dws cert dns add example.org cloudflare auth_token
+  dws cert dns add example.org rfc2136 server=ns1.example.org key_name=dws secret
+""",
+)
+@click.argument("domain")
+@click.argument("provider")
+@click.argument("options", metavar="OPTION[=VALUE]...", nargs=-1)
+@click.option(
+    "--name-server", "name_servers", metavar="HOST[:PORT]", multiple=True,
+    help="Ask this server instead of the host's resolver and the zone's NS records. Repeatable.",
+)  # fmt: skip
+@client_options
+@pass_session
+def add_provider(
+    session: Session, /, domain: str, provider: str, options: tuple[str, ...], name_servers: tuple[str, ...]
+) -> None:
+    """Prove DOMAIN and all names below it through a DNS provider, or replace its provider.
+
+    An option without a value is asked for, or is read from a line of standard input, which keeps it out of
+    the shell's history. Without any option, the command names those that the provider takes.
+    """
+    given = dict(it.split("=", 1) for it in options if "=" in it)
+    given |= _read_secrets([it for it in options if "=" not in it])
+    with session.client() as client:
+        added = client.add_dns_provider(domain, provider, given, name_servers=name_servers)
+    output.say(f"{added.domain} and the names below it now use {added.provider}; see `dws cert ls`")
+
+
+@dns.command("ls", epilog="\b\nExamples:\n  dws cert dns ls\n")
+@client_command
+def list_providers(session: Session, /) -> None:
+    """List the DNS providers. Their options are never shown."""
+    with session.client() as client:
+        providers = client.dns_providers()
+    rows = ((it.domain, it.provider, output.printable(", ".join(it.name_servers)) or "-") for it in providers)
+    empty = "there are no DNS providers; add one with `dws cert dns add DOMAIN PROVIDER`"
+    session.print_list(map(view_of, providers), ("DOMAIN", "PROVIDER", "NAME SERVERS"), rows, empty)
+
+
+@dns.command("rm", epilog="\b\nExamples:\n  dws cert dns rm example.org\n")
+@click.argument("domain")
+@client_options
+@pass_session
+def remove_provider(session: Session, /, domain: str) -> None:
+    """Delete a DNS provider. Its names return to HTTP-01, and its wildcards are no longer renewed."""
+    with session.client() as client:
+        client.remove_dns_provider(domain)
+    output.say(f"removed the DNS provider of {output.printable(domain)}")
+
+
+def _read_secrets(names: list[str]) -> dict[str, str]:
+    """Ask for each value, or read them from standard input, one on each line."""
+    if not names or prompts.has_terminal():
+        return {it: unquoted(click.prompt(output.printable(it), hide_input=True, err=True)) for it in names}
+    lines = list(filter(None, map(unquoted, credential_text(sys.stdin.buffer, "standard input").split("\n"))))
+    if len(lines) != len(names):
+        counts = f"{output.counted(len(lines), 'line')} for {output.counted(len(names), 'secret')}"
+        raise click.UsageError(f"standard input has {counts}; give one value on each line")
+    return dict(zip(names, lines, strict=True))
 
 
 def explain_certificates(infos: Iterable[CertificateInfo]) -> None:

@@ -7,7 +7,7 @@ import click
 
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
-from dws.cli.tenancy.certificates import explain_certificates
+from dws.cli.tenancy.certificates import AUTO, certificate_option, explain_certificates
 from dws.cli.times import keep_seconds
 from dws.primitives.plurals import counted
 from dws.primitives.units import is_off
@@ -58,13 +58,14 @@ Examples:
 @click.option("--previews", is_flag=True, help="Give each preview its own name under the wildcard HOST.")
 @_alias_option
 @click.option("--listings", is_flag=True, help=_LISTINGS_HELP)
+@certificate_option()
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @prompts.yes_option
 @client_command
 def add(
     session: Session, /, host: str, to: str | None, redirect_to: str | None, previews: bool, yes: bool,
-    **accepted: Any,
+    certificate: str | None, **accepted: Any,
 ) -> None:  # fmt: skip
     """Publish a prefix on a host name, or redirect the host name.
 
@@ -80,8 +81,9 @@ def add(
         raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")
     with session.client() as client:
         added = prompts.asking(client.add_domain, may_ask=not (yes or session.json))(
-            host, to=to or "", redirect_to=redirect_to or "", previews=previews, **accepted
-        )
+            host, to=to or "", redirect_to=redirect_to or "", previews=previews,
+            certificate=certificate or "", **accepted,
+        )  # fmt: skip
         if session.json:
             output.emit_json(view_of(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
@@ -140,17 +142,20 @@ Examples:
 @_alias_option
 @click.option("--remove-alias", metavar="HOST", multiple=True, help="Remove an alias. Repeatable.")
 @click.option("--listings/--no-listings", default=None, help=_LISTINGS_HELP)
+@certificate_option(AUTO)
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @prompts.allow_losses_option
 @client_command
 def set_(
     session: Session, /, host: str, to: str | None, hsts: int | None, aliases: tuple[str, ...],
-    remove_alias: tuple[str, ...], listings: bool | None, **accepted: Any,
+    remove_alias: tuple[str, ...], listings: bool | None, certificate: str | None, **accepted: Any,
 ) -> None:  # fmt: skip
-    """Change a domain's folder or settings. It keeps its rules, proxies, passwords and certificate."""
-    if to is None and hsts is None and listings is None and not (aliases or remove_alias):
-        raise click.UsageError("nothing to change: pass --to PREFIX, --alias HOST, --listings or --hsts TIME")
+    """Change a domain's folder or settings. It keeps its rules, proxies and passwords."""
+    if to is None and hsts is None and listings is None and not (aliases or remove_alias or certificate):
+        raise click.UsageError("nothing to change: pass --to, --alias, --listings, --certificate or --hsts")
+    if certificate:
+        accepted["certificate"] = "" if certificate == AUTO else certificate
     with session.client() as client:
         if aliases or remove_alias:
             known = [name for it in client.domains() if it.host == checked_host(host) for name in it.aliases]
@@ -163,6 +168,8 @@ def set_(
         output.emit_json(view_of(changed))
     if to or aliases or remove_alias or listings is not None:
         output.say(f"{_host_text(changed)} {output.printable(_target_text(changed))}")
+    if certificate:
+        output.say(f"the certificate of {_host_text(changed)}: {certificate}; see `dws cert ls`")
     if hsts is not None:
         output.say(f"HSTS for {_host_text(changed)}: {_hsts_text(changed)}")
 

@@ -14,7 +14,7 @@ from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, 
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
 from dws.tenancy.records import DOMAINS
 from dws.tenancy.records.views import default_view
-from dws.tenancy.validation import could_be_domain
+from dws.tenancy.validation import is_dns_name
 
 _prefix_argument = click.argument("prefix", type=windows.page_prefix)
 
@@ -88,7 +88,7 @@ def set_(
     if not is_used and DOMAINS + host in config.records and host not in config.domains:
         output.say(f"it applies when the removed domain {host} gets a folder or a proxy")
     elif not is_used:
-        later = f", or add the domain or proxy {host}" if could_be_domain(host) else ""
+        later = f", or add the domain or proxy {host}" if is_dns_name(host) else ""
         output.warn(output.printable(f"nothing is served under {info.prefix} yet; check its spelling{later}"))
     elif not (is_proxied or public_prefixes(config, prefix[:-1])):
         advice = "a password does not open it, so publish it with `dws domain add`"

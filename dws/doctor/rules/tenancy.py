@@ -194,6 +194,7 @@ def reservation_findings(
 
 def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:
     """Yield a finding for each certificate that needs attention, unless the cluster stores none at all."""
+    infos = [it for it in infos if it.state is not CertificateState.OFF]
     if all(it.state is CertificateState.NONE for it in infos):
         return
     for info in infos:

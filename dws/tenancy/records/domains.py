@@ -24,6 +24,8 @@ DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
 CONSOLE_DOMAIN: Final = "dws-console.localhost"
 RULE_PARTS: Final = f"{CONFIG_PREFIX}domain-rules/"
 _GUARD_MARKS: Final = f"{CONFIG_PREFIX}domain-guards/"
+#: Where a domain's certificates can come from. OFF stands for plain HTTP.
+ACME, INTERNAL, OFF = CERTIFICATE_SOURCES = ("acme", "internal", "off")
 ALIASES_MAX: Final = 32
 RULES_MAX_BYTES: Final = 64 * KIB
 #: The metadata entry by which a writer shows that it removes a domain's rules or aliases on purpose.
@@ -126,6 +128,7 @@ class Domain(Struct, frozen=True, omit_defaults=True):
         aliases: Further host names that answer exactly as `host` does.
         listings: True if a folder without an index page shows its entries.
         rule_parts: The number and the digest of the parts that have the rules, until those are joined.
+        certificate: One of CERTIFICATE_SOURCES, or "" to let each name and the gateway's settings decide.
     """
 
     host: str
@@ -139,11 +142,12 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     aliases: tuple[str, ...] = ()
     listings: bool = False
     rule_parts: tuple[int, str] | None = None
+    certificate: str = ""
 
     @property
     def needs_0_8(self) -> bool:
         """True if the domain has settings that a node or a client of 0.7.0 would ignore or drop."""
-        return bool(self.rules or self.aliases or self.listings)
+        return bool(self.rules or self.aliases or self.listings or self.certificate)
 
     @property
     def is_guarded(self) -> bool:
@@ -228,6 +232,7 @@ def _view(domain: Domain) -> dict[str, object]:
         "created_at": domain.created_at,
         "aliases": list(domain.aliases),
         "listings": domain.listings,
+        "certificate_source": domain.certificate or None,
         "rules": list(map(rule_view, domain.rules)),
     }
 

@@ -22,7 +22,7 @@ from dws.auth.keyring import keyring_of
 from dws.host.logs.collector import own_collector
 from dws.protocol.addresses import is_loopback
 from dws.protocol.limits import RESERVED_HOSTS_MAX
-from dws.protocol.messages import FrontEndBeat
+from dws.protocol.messages import FrontEndBeat, HttpsOffer
 from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announce, announced_endpoint, withdraw
 from dws.runtime.files.memory_file import memory_file
@@ -219,10 +219,18 @@ class Process(ABC, Generic[_Settings]):
 
         return BulkWorker(addresses, rules, spawn)
 
+    def _offer(self) -> HttpsOffer:
+        https, plain = self.settings.https, self.extra_listeners.get(REDIRECT_PORT)
+        return HttpsOffer(
+            self.keyring is not None, bool(https.acme), https.has_other_authority,
+            bool(self.settings.tls_cert), plain.getsockname()[1] if plain else 0,
+        )  # fmt: skip
+
     def _beat(self, port: int) -> FrontEndBeat:
         return FrontEndBeat(
             self.settings.name, self.role, socket.gethostname(), self.url(port), self.urls(port), __version__,
             reserved_hosts=self.settings.reserved_hosts[:RESERVED_HOSTS_MAX],
+            https=self._offer() if self.settings.https.is_https else None,
         )  # fmt: skip
 
     def _request_log(
@@ -241,8 +249,8 @@ class Process(ABC, Generic[_Settings]):
         settings, port = self.settings, listener.getsockname()[1]
         certificate = certificate_of(settings.tls_cert, settings.tls_key)
         https = HttpsFront(
-            settings.name, settings.https, self.keyring, settings.data, settings.certificate_hosts,
-            is_first=self.worker_number == 0,
+            settings.name, settings.https, self._offer(), self.keyring, settings.data,
+            settings.certificate_hosts, settings.optional_hosts, is_first=self.worker_number == 0,
         )  # fmt: skip
         with (
             access_log_of(settings.access_log, settings.name) as access_log,
@@ -263,7 +271,8 @@ class Process(ABC, Generic[_Settings]):
                     front_end.for_port(label).admits = guard.admits
             redirects = RedirectApplication(
                 link.client, lambda host: bool(certificate or https.context_for(host)),
-                self.public_port(port), front_end.__rsgi__, access_log,
+                self.public_port(port), front_end, access_log, link.watch if self.role == "gateway" else None,
+                settings.reserved_hosts,
             )  # fmt: skip
             extra_ports = []
             for label, each in self.extra_listeners.items():

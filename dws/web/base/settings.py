@@ -75,3 +75,8 @@ class ProcessSettings(Struct, frozen=True, kw_only=True):
     def certificate_hosts(self) -> tuple[str, ...]:
         """The process's own names, which get certificates as the cluster's domains do."""
         return ()
+
+    @property
+    def optional_hosts(self) -> tuple[str, ...]:
+        """Further own names, which get certificates only from the cluster's authority or by DNS-01."""
+        return ()

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -17,7 +18,6 @@ from acme import challenges, crypto_util, errors, messages
 from acme.client import ClientNetwork, ClientV2
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from josepy.errors import Error as JoseError
 from josepy.json_util import encode_b64jose, field
 from josepy.jwa import ES256
@@ -30,10 +30,13 @@ from dws.web.certificates.issuance import OrderFailed, Progress, Stage, Step
 from dws.web.certificates.problems import Problem, failure_of
 from dws.web.certificates.renewal import RenewalHint
 from dws.web.certificates.settings import HttpsSettings
+from patterns.address import is_ip
 
 _log = logging.getLogger("dws.https")
 
 _TIMEOUT_S: Final = 30
+#: Let's Encrypt certifies IP addresses only with this profile.
+_ADDRESS_PROFILE: Final = "shortlived"
 
 
 class _NewOrder(messages.NewOrder):
@@ -53,13 +56,6 @@ class _TlsAdapter(requests.adapters.HTTPAdapter):
         super().init_poolmanager(*arguments, **options, ssl_context=self._context)
 
 
-def new_private_key() -> str:
-    """Return a random P-256 key in PEM form, for an account or a certificate."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    return key.private_bytes(pem, pkcs8, serialization.NoEncryption()).decode()
-
-
 class Authority:
     """A session with a certificate authority, for one thread at a time. It connects on first use.
 
@@ -67,9 +63,16 @@ class Authority:
         account_key: The account's PEM private key, which only `ask` needs. The account is registered if the
             authority lacks it.
         old_chain: The chain from this authority that a new order replaces, if any.
+        binding: The key id and the MAC key of the external account to which a new account belongs.
+        by_dns: True to answer the DNS-01 challenge instead of HTTP-01.
     """
 
-    def __init__(self, settings: HttpsSettings, account_key: str = "", old_chain: str = "") -> None:
+    def __init__(
+        self, settings: HttpsSettings, account_key: str = "", old_chain: str = "",
+        binding: tuple[str, str] | None = None, by_dns: bool = False,
+    ) -> None:  # fmt: skip
+        self._binding = binding
+        self._challenge_type = challenges.DNS01 if by_dns else challenges.HTTP01
         self._settings = settings
         self._account_key = account_key
         self._old_chain = old_chain
@@ -105,7 +108,8 @@ class Authority:
                 case Step.VALIDATE:
                     self._validate(url)
                 case Step.FINALIZE:
-                    request = crypto_util.make_csr(key.encode(), [host])
+                    names, addresses = ([], [ip_address(host)]) if is_ip(host) else ([host], [])
+                    request = crypto_util.make_csr(key.encode(), names, ipaddrs=addresses)
                     order = messages.OrderResource(body=self._order(url), csr_pem=request)
                     self._client.begin_finalization(order)
             return Progress(url, Stage.WAITING, retry_after_s=self._retry_after_s)
@@ -148,8 +152,14 @@ class Authority:
 
     def _log_in(self) -> None:
         client, email = self._client, self._settings.acme
+        binding = self._binding and messages.ExternalAccountBinding.from_data(
+            self._key.public_key(), *self._binding, client.directory
+        )
+        registration = messages.NewRegistration.from_data(
+            email=email, external_account_binding=binding, terms_of_service_agreed=True
+        )
         try:
-            client.new_account(messages.NewRegistration.from_data(email=email, terms_of_service_agreed=True))
+            client.new_account(registration)
         except errors.ConflictError as exists:
             body = messages.Registration.from_data(email=email)
             account = client.query_registration(messages.RegistrationResource(uri=exists.location, body=body))
@@ -159,20 +169,23 @@ class Authority:
 
     def _place(self, host: str) -> requests.Response:
         url = self._client.directory["newOrder"]
-        names = [messages.Identifier(typ=messages.IDENTIFIER_FQDN, value=host)]
+        kind = messages.IDENTIFIER_IP if is_ip(host) else messages.IDENTIFIER_FQDN
+        order = _NewOrder(identifiers=[messages.Identifier(typ=kind, value=host)])
+        if is_ip(host) and _ADDRESS_PROFILE in (self._client.directory.meta.profiles or ()):
+            order = order.update(profile=_ADDRESS_PROFILE)
         # Naming the old certificate exempts a timely renewal from rate limits. The authority refuses that if
         # the certificate belongs to an earlier account, or if an earlier order has named it.
         if replaces := self._renewal_id(self._old_chain):
             try:
-                return self._post(url, _NewOrder(identifiers=names, replaces=replaces))
+                return self._post(url, order.update(replaces=replaces))
             except errors.Error:
                 if self._status == 429 or self._retry_after_s:
                     raise
                 _log.info("the authority refused the renewal for %s, so a new order is placed", host)
-        return self._post(url, _NewOrder(identifiers=names))
+        return self._post(url, order)
 
     def _validate(self, url: str) -> None:
-        challenge = _http_challenge(self._authorization(self._order(url)))
+        challenge = self._challenge(self._authorization(self._order(url)))
         if challenge.status == messages.STATUS_PENDING:
             # Status 409 means that an earlier attempt has started the validation.
             with suppress(errors.ConflictError):
@@ -206,10 +219,17 @@ class Authority:
                 raise OrderFailed(problem.kind, problem.reason)
             text = "the order has expired or was rejected without a reason"
             raise OrderFailed("invalidOrder", text, may_be_stale=is_pending)
-        if is_pending and (challenge := _http_challenge(authorization)).status == messages.STATUS_PENDING:
+        if is_pending and (challenge := self._challenge(authorization)).status == messages.STATUS_PENDING:
             response = challenge.chall.validation(self._key)
             return Progress(url, Stage.CHALLENGE, response, retry_after_s=self._retry_after_s)
         return Progress(url, Stage.WAITING, retry_after_s=self._retry_after_s)
+
+    def _challenge(self, authorization: messages.Authorization) -> messages.ChallengeBody:
+        for challenge in authorization.challenges:
+            if isinstance(challenge.chall, self._challenge_type):
+                return challenge
+        name = self._challenge_type.typ.upper()
+        raise OrderFailed("noChallenge", f"the authority offers no {name} challenge for this name")
 
     def _order(self, url: str) -> messages.Order:
         return cast(messages.Order, messages.Order.from_json(self._post(url).json()))
@@ -227,13 +247,6 @@ class Authority:
     def _note_response(self, response: requests.Response, **_: object) -> None:
         self._status, self._body = response.status_code, response.content
         self._retry_after_s = retry_after_s(response.headers.get("retry-after", ""), time.time())
-
-
-def _http_challenge(authorization: messages.Authorization) -> messages.ChallengeBody:
-    for challenge in authorization.challenges:
-        if isinstance(challenge.chall, challenges.HTTP01):
-            return challenge
-    raise OrderFailed("noChallenge", "the authority offers no HTTP-01 challenge for this name")
 
 
 def _root_cause(error: BaseException) -> BaseException:

@@ -9,7 +9,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -32,11 +32,37 @@ class NewKey(Struct, tag=True):
     """A request for a new private key."""
 
 
+class Sign(Struct, tag=True):
+    """A request for a key and a chain from the cluster's own authority, whose key follows from `secret`."""
+
+    secret: str
+    host: str
+
+
+class DnsAccess(Struct):
+    """A DNS provider with its decrypted options, and any name servers that the operator has named."""
+
+    provider: str
+    options: dict[str, Any]
+    name_servers: tuple[str, ...] = ()
+
+
+class RecordStep(Struct, tag=True):
+    """A request about the TXT record of a challenge. Step.CHECK changes nothing, and None removes it."""
+
+    access: DnsAccess
+    step: Step | None
+    host: str
+    value: str
+
+
 class OrderStep(Struct, tag=True):
     """A request for `Authority.ask`. All steps of a session must have the same account and old chain."""
 
     account_key: str
     old_chain: str
+    binding: tuple[str, str] | None
+    by_dns: bool
     step: Step
     host: str
     url: str
@@ -49,13 +75,15 @@ class FetchHint(Struct, tag=True):
     chain: str
 
 
-Request = NewKey | OrderStep | FetchHint
+Request = NewKey | Sign | RecordStep | OrderStep | FetchHint
 
 
 class Reply(Struct):
     """The result of a request, or the arguments of the OrderFailed that it raised."""
 
     key: str = ""
+    chain: str = ""
+    lagging_servers: list[str] = []
     progress: Progress | None = None
     hint: RenewalHint | None = None
     failure: tuple[str, str, bool, float, bool] | None = None

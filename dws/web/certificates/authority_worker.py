@@ -5,18 +5,35 @@ import socket
 import sys
 import threading
 from contextlib import ExitStack, closing
-from typing import Final
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
 
 import msgspec
+from blake3 import blake3
 
-from dws.web.certificates.authority import Authority, new_private_key
-from dws.web.certificates.authority_process import FetchHint, NewKey, OrderStep, Reply, Request
-from dws.web.certificates.issuance import OrderFailed
+from dws.auth.private_authority import PrivateAuthority, new_private_key
+from dws.web.certificates.authority import Authority
+from dws.web.certificates.authority_process import (
+    FetchHint,
+    NewKey,
+    OrderStep,
+    RecordStep,
+    Reply,
+    Request,
+    Sign,
+)
+from dws.web.certificates.dns_records import ChallengeRecord
+from dws.web.certificates.issuance import OrderFailed, Step
 from dws.web.certificates.settings import HttpsSettings
 
 _log = logging.getLogger("dws.https")
 
 _REQUESTS: Final = msgspec.json.Decoder(Request)
+#: Changing this text would replace the root that clients have installed.
+_PURPOSE: Final = "dws internal certificate authority 1"
+#: dws cannot revoke an internal certificate. A third of this is the time to mend a failed renewal.
+_INTERNAL_LIFETIME: Final = timedelta(days=7)
+_CLOCK_SKEW: Final = timedelta(hours=1)
 
 
 def serve_sessions(settings: HttpsSettings) -> None:
@@ -49,13 +66,31 @@ class _Session:
                     return Reply(key=new_private_key())
                 case FetchHint(chain):
                     return Reply(hint=self._opened().renewal_hint(chain))
-                case OrderStep(account_key, old_chain, step, host, url, key):
-                    return Reply(progress=self._opened(account_key, old_chain).ask(step, host, url, key))
+                case Sign(secret, host):
+                    return _signed(secret, host)
+                case RecordStep(access, step, host, value):
+                    record = ChallengeRecord(access, host, value)
+                    if step is not Step.CHECK:
+                        record.change(is_added=step is Step.PUBLISH)
+                    return Reply(lagging_servers=record.lagging_servers() if step else [])
+                case OrderStep(account_key, old_chain, binding, by_dns, step, host, url, key):
+                    authority = self._opened(account_key, old_chain, binding, by_dns)
+                    return Reply(progress=authority.ask(step, host, url, key))
         except OrderFailed as it:
             return Reply(failure=(it.kind, str(it), it.is_temporary, it.retry_after_s, it.may_be_stale))
 
-    def _opened(self, account_key: str = "", old_chain: str = "") -> Authority:
+    def _opened(self, *arguments: Any) -> Authority:
         if self._authority is None:
-            self._authority = Authority(self._settings, account_key, old_chain)
+            self._authority = Authority(self._settings, *arguments)
             self._stack.enter_context(closing(self._authority))
         return self._authority
+
+
+def _signed(secret: str, host: str) -> Reply:
+    # The name tells the roots of several clusters apart in a trust store.
+    mark = blake3(secret.encode(), derive_key_context=f"{_PURPOSE} name").hexdigest(4)
+    authority = PrivateAuthority(secret, _PURPOSE, f"CN=dws internal authority {mark}")
+    begins = datetime.now(UTC) - _CLOCK_SKEW
+    certificate, key = authority.issue(host, (begins, begins + _INTERNAL_LIFETIME), is_client=False)
+    # `dws cert root` finds the root in the chain, because a client has no key file.
+    return Reply(key=key, chain=certificate + authority.root())

@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -15,16 +15,20 @@ from typing import TYPE_CHECKING, Final
 from dws.auth.keyring import Keyring
 from dws.errors import Conflict, DwsError, Refused
 from dws.protocol.addresses import host_name
+from dws.protocol.messages import HttpsOffer
 from dws.runtime.log_format import LimitedLog
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import read_orders, save_order
 from dws.sdk.transport.config_watch import ConfigWatch
-from dws.tenancy.validation import could_be_domain
+from dws.tenancy.authorities import source_of
+from dws.tenancy.records.domains import INTERNAL
+from dws.tenancy.validation import is_dns_name
 from dws.web.certificates.authority_process import AuthorityProcess
 from dws.web.certificates.issuance import after_visit
 from dws.web.certificates.previews import PreviewCertificates
 from dws.web.certificates.settings import NO_PORT, HttpsSettings
 from dws.web.server.server import listen
+from patterns.address import is_ip
 
 if TYPE_CHECKING:
     from dws.web.certificates.issuer import Issuer
@@ -99,17 +103,23 @@ class HttpsFront:
         name: The gateway's name.
         data: The gateway's data directory. Without one, certificates are saved in the user's cache.
         own_hosts: The gateway's own names, which get certificates as the cluster's domains do.
+        optional_hosts: Further own names, which get certificates only if they are wildcards or private.
         is_first: True for the one worker of a gateway that places orders and saves certificates.
     """
 
     def __init__(
-        self, name: str, settings: HttpsSettings, keyring: Keyring | None, data: Path | None,
-        own_hosts: Iterable[str], is_first: bool,
+        self, name: str, settings: HttpsSettings, offer: HttpsOffer, keyring: Keyring | None,
+        data: Path | None, own_hosts: Collection[str], optional_hosts: Collection[str], is_first: bool,
     ) -> None:  # fmt: skip
         self._name = name
         self._settings = settings
         self._keyring = keyring
-        self._own_hosts = frozenset(filter(could_be_domain, own_hosts))
+        self._offer = offer
+        self._own_hosts = frozenset(
+            it for it in (*own_hosts, *optional_hosts)
+            if (it in own_hosts and is_dns_name(it)) or it.startswith("*.")
+            or source_of(it, "", offer) == INTERNAL
+        )  # fmt: skip
         self._is_first = is_first
         self._store: CertificateStore | None = None
         self._issuer: Issuer | None = None
@@ -130,13 +140,15 @@ class HttpsFront:
         return self._store is not None
 
     def context_for(self, server_name: str) -> ssl.SSLContext | None:
-        """Return the TLS context for a host name, or None if the cluster has no certificate for it."""
+        """Return the TLS context for a host name or an address, or None if it has no certificate."""
         if self._store is None:
             return None
         host = host_name(server_name)
         if self._visits is not None and not self._store.covers(host, time.time()):
             self._visits.note(host)
-        return self._store.context_for(host)
+        context = self._store.context_for(host)
+        # Behind NAT, the address that the client has asked for is not the one at which it arrives.
+        return context or (self._store.context_for_any_address() if is_ip(host) else None)
 
     def start(self, client: AsyncClient, watch: ConfigWatch) -> None:
         """Begin the background work. Call this on the event loop, before any request."""
@@ -151,16 +163,19 @@ class HttpsFront:
         previews = PreviewCertificates(client, watch)
         self._visits = RetryTrigger(self._own_hosts, client, watch, previews if self._settings.acme else None)
         jobs = {"update the certificates": update, "retry the orders of visited names": self._visits.report}
-        if self._settings.acme and self._is_first:
-            from dws.web.certificates import issuer, reviewer
+        if self._is_first:
+            from dws.web.certificates import dns_challenges, issuer, reviewer
 
-            _log.info("ordering certificates from %s", self._settings.directory)
+            challenges = dns_challenges.DnsChallenges(keyring.identity, client, watch, self._authority)
             self._issuer = issuer.Issuer(
-                self._name, self._settings, self._own_hosts, keyring.identity, client, watch, store,
-                self._authority, previews,
+                self._name, self._settings, self._offer, self._own_hosts, keyring.identity, client, watch,
+                store, self._authority, previews, challenges,
             )  # fmt: skip
-            jobs["find the previews that need certificates"] = previews.update
             jobs["order certificates"] = self._issuer.start_due_orders
+        if self._is_first and self._settings.acme:
+            _log.info("ordering certificates from %s", self._settings.directory)
+            jobs["find the previews that need certificates"] = previews.update
+            jobs["remove the TXT records of challenges"] = challenges.sweep
             reviews = reviewer.Reviewer(self._name, self._settings, store, client, self._authority)
             jobs["check when to renew a certificate"] = reviews.review_next
         self._tasks = [asyncio.create_task(_repeat(work, purpose)) for purpose, work in jobs.items()]

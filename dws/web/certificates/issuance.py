@@ -14,8 +14,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.primitives.stored_times import credible, is_misdated
-from dws.tenancy.orders import ACCOUNT_DEACTIVATED, CLAIM_S, Order
+from dws.tenancy.orders import ACCOUNT_DEACTIVATED, CLAIM_S, DNS_NOT_UPDATED, Order
 from dws.tenancy.records import HostCertificate
+from dws.tenancy.records.domains import ACME, INTERNAL
 
 #: How often the I/O layer calls `Issuance.on_tick` while it waits.
 TICK_S: Final = 1.0
@@ -43,6 +44,11 @@ _VISIT_BACKOFF_S: Final = 60.0
 _VISIT_BACKOFF_MAX_S: Final = 3600.0
 #: Let's Encrypt pauses a name after 1,152 rejections in a row, so visitors must not cause them forever.
 _VISIT_RETRIES_MAX: Final = 200
+#: A TXT record is published again after this many checks. Many providers replace all records of a name at
+#: once, so the order for a wildcard may have overwritten that for the name itself.
+_CHECKS_PER_PUBLISH: Final = 8
+#: A TXT record stays for this long after the next attempt of its order should have begun.
+_RECORD_GRACE_S: Final = 120.0
 #: With the other fields of an order, this fits into a page's metadata.
 _ERROR_MAX_BYTES: Final = 2000
 _KIND_MAX_BYTES: Final = 40
@@ -53,6 +59,10 @@ class Stage(Enum):
 
     CHALLENGE = auto()
     """A request to validate the challenge. Let's Encrypt also reports this stage while it validates."""
+    PROPAGATING = auto()
+    """Time, because some name servers lack the challenge's TXT record."""
+    PUBLISHED = auto()
+    """A request to validate that record."""
     WAITING = auto()
     """Time, because the authority is validating the challenge or signing the certificate."""
     READY = auto()
@@ -61,13 +71,14 @@ class Stage(Enum):
 
 
 class Progress(Struct, frozen=True):
-    """The authority's view of an order. `challenge` and `chain` are set only at their stages."""
+    """The authority's view of an order. `challenge`, `chain` and `lagging` are set only at their stages."""
 
     url: str
     stage: Stage
     challenge: str = ""
     chain: str = ""
     retry_after_s: float = 0.0
+    lagging: tuple[str, ...] = ()
 
 
 class OrderFailed(Exception):
@@ -91,10 +102,12 @@ class OrderFailed(Exception):
 
 
 class Step(Enum):
-    """A request to the authority. Each ends with the order's Progress, or with OrderFailed."""
+    """A request to the authority, or to the DNS for PUBLISH and CHECK. It returns Progress, or fails."""
 
     PLACE = auto()
     FETCH = auto()
+    PUBLISH = auto()
+    CHECK = auto()
     VALIDATE = auto()
     FINALIZE = auto()
 
@@ -127,12 +140,24 @@ class ReplaceAccount(Struct, frozen=True):
 Effect = Save | Ask | Install | ReplaceAccount
 
 
-def needs_order(host: str, certificate: HostCertificate | None, now: float) -> bool:
-    """Return True if a host that has this certificate, or none, should get a new one."""
-    if certificate is None:
-        return not host.startswith("*.")
-    is_due = now >= certificate.renew_at or is_misdated(certificate.renewal_requested_at, now)
-    return bool(certificate.directory) and is_due
+def needs_order(
+    host: str, certificate: HostCertificate | None, now: float, source: str = ACME, is_chosen: bool = False
+) -> bool:
+    """Return True if a host that has this certificate, or none, should get a new one from `source`."""
+    if certificate is None or not certificate.directory:
+        return certificate is None
+    if certificate.is_internal != (source == INTERNAL):
+        # Another gateway may order this name from a company's authority, which the clients trust.
+        return source == ACME or is_chosen or now >= certificate.not_after
+    if certificate.host != host:  # the wildcard has orders of its own
+        return now >= certificate.overdue_at
+    return now >= certificate.renew_at or is_misdated(certificate.renewal_requested_at, now)
+
+
+def needs_record(order: Order, value: str, started_at: float, now: float) -> bool:
+    """Return True if an order may still use a TXT record, to a gateway that started at `started_at`."""
+    next_attempt_at = max(order.claimed_until, order.retry_at, order.blocked_until, credible(started_at, now))
+    return order.challenge == value and now < next_attempt_at + _RECORD_GRACE_S
 
 
 def after_visit(order: Order, now: float) -> Order:
@@ -158,16 +183,19 @@ class Applicant(Struct, frozen=True):
         account: Identifies its authority and the cluster's account there.
         started_at: When the gateway started. It ignores the backoff of another authority only for failures
             before that time, so two gateways with different authorities cannot keep each other retrying.
+        credentials: Identifies the DNS provider and the account binding. New ones end a backoff.
     """
 
     name: str
     account: str
     started_at: float
+    credentials: str = ""
 
     def may_claim(self, order: Order, now: float) -> bool:
         """Return True if nobody works on the order, and its backoff has ended."""
         has_moved = order.account != self.account and order.failed_at < credible(self.started_at, now)
-        return now >= order.claimed_until and (has_moved or now >= max(order.retry_at, order.blocked_until))
+        retry_at = order.retry_at if order.credentials == self.credentials else 0.0
+        return now >= order.claimed_until and (has_moved or now >= max(retry_at, order.blocked_until))
 
 
 class Issuance:
@@ -176,11 +204,18 @@ class Issuance:
     Args:
         order: The order as it is stored.
         current: The certificate that is to be replaced, if any.
+        by_dns: True if the challenge is DNS-01, whose record must be published before it is validated.
     """
 
     def __init__(
-        self, applicant: Applicant, order: Order, current: HostCertificate | None, rng: Random
-    ) -> None:
+        self, applicant: Applicant, order: Order, current: HostCertificate | None, rng: Random,
+        by_dns: bool = False,
+    ) -> None:  # fmt: skip
+        self._next_steps = {
+            Stage.CHALLENGE: Step.PUBLISH if by_dns else Step.VALIDATE, Stage.PUBLISHED: Step.VALIDATE,
+            Stage.READY: Step.FINALIZE,
+        }  # fmt: skip
+        self._checks = 0
         self._applicant = applicant
         self._order = order if order.account == applicant.account else Order(order.host, applicant.account)
         self._current = current
@@ -196,7 +231,8 @@ class Issuance:
     def start(self, sealed_key: bytes, for_domain: bool, now: float) -> list[Effect]:
         """Claim the order. `sealed_key` is a new private key, which is used unless an order is under way."""
         self._deadline = now + ATTEMPT_MAX_S
-        order = replace(self._order, claimed_by=self._applicant.name, for_domain=for_domain)
+        name, credentials = self._applicant.name, self._applicant.credentials
+        order = replace(self._order, claimed_by=name, for_domain=for_domain, credentials=credentials)
         self._order = order if order.url else replace(order, sealed_key=sealed_key)
         return [self._claim(now), self._ask(Step.FETCH)]
 
@@ -207,7 +243,7 @@ class Issuance:
     def on_progress(self, progress: Progress, now: float) -> list[Effect]:
         if progress.stage is Stage.ISSUED:
             return [Install(self._order, progress.chain)]
-        if self._step is not Step.FETCH:
+        if self._step not in (Step.FETCH, Step.CHECK) and self._step not in self._accepted:
             self._accepted.add(self._step)
             self._poll_s, self._stale_replies = _POLL_FIRST_S, 0
         before = self._order
@@ -217,11 +253,16 @@ class Issuance:
         )  # fmt: skip
         # Every gateway must be able to answer the challenge before the authority is asked to check it.
         saves = self.on_tick(now) if self._order == before else [self._claim(now)]
-        step = {Stage.CHALLENGE: Step.VALIDATE, Stage.READY: Step.FINALIZE}.get(progress.stage)
-        ask = self._ask(step) if step and step not in self._accepted else self._poll(progress.retry_after_s)
+        step = self._next_steps.get(progress.stage)
+        if progress.stage is Stage.PROPAGATING:
+            self._checks += 1
+            ask = self._poll(0.0, Step.CHECK if self._checks % _CHECKS_PER_PUBLISH else Step.PUBLISH)
+        elif step and step not in self._accepted:
+            ask = self._ask(step)
+        else:
+            ask = self._poll(progress.retry_after_s)
         if now + ask.after_s > credible(self._deadline, now, ATTEMPT_MAX_S):
-            text = f"the authority did not issue the certificate within {ATTEMPT_MAX_S:.0f} s"
-            return self.on_failure(OrderFailed("timeout", text, True, progress.retry_after_s), now)
+            return self.on_failure(_timeout(progress), now)
         return [*saves, ask]
 
     def on_failure(self, failure: OrderFailed, now: float) -> list[Effect]:
@@ -251,10 +292,10 @@ class Issuance:
         self._step = step if self._order.url else Step.PLACE
         return Ask(self._step, self._order, after_s)
 
-    def _poll(self, retry_after_s: float) -> Ask:
+    def _poll(self, retry_after_s: float, step: Step = Step.FETCH) -> Ask:
         after_s = max(self._poll_s, retry_after_s)
         self._poll_s = min(2 * self._poll_s, _POLL_MAX_S)
-        return self._ask(Step.FETCH, after_s)
+        return self._ask(step, after_s)
 
     def _claim(self, now: float) -> Save:
         self._order = replace(self._order, claimed_until=now + CLAIM_S)
@@ -266,6 +307,14 @@ class Issuance:
         if (current := self._current) is not None:
             limit_s = min(limit_s, (current.not_after - current.renew_at) / _RENEWAL_ATTEMPTS)
         return min(first_s * 2.0 ** min(self._order.failures, 20), limit_s) * self._rng.uniform(1.0, 1.2)
+
+
+def _timeout(progress: Progress) -> OrderFailed:
+    if progress.lagging:
+        text = f"after {ATTEMPT_MAX_S:.0f} s, the TXT record is missing at {', '.join(progress.lagging)}"
+        return OrderFailed(DNS_NOT_UPDATED, text, is_temporary=True)
+    text = f"the authority did not issue the certificate within {ATTEMPT_MAX_S:.0f} s"
+    return OrderFailed("timeout", text, True, progress.retry_after_s)
 
 
 def _one_line(text: str, max_bytes: int) -> str:

@@ -5,25 +5,28 @@ import hashlib
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from dws.auth.sealing import seal, unseal
 from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError, Conflict, DwsError, IntegrityError
-from dws.protocol.messages import ABSENT
+from dws.protocol.messages import ABSENT, HttpsOffer
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import install_certificate, read_orders, save_order
 from dws.sdk.transport.config_watch import ConfigWatch
+from dws.tenancy.authorities import obstacle, source_of
 from dws.tenancy.certificates import certificate_for, usable_certificates
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.orders import ACCOUNTS, Order
+from dws.tenancy.config import ClusterConfig, wildcard_for
+from dws.tenancy.orders import ACCOUNT_REJECTED, ACCOUNTS, Order
 from dws.tenancy.records import HostCertificate
-from dws.tenancy.records.domains import CONSOLE_DOMAIN
-from dws.web.certificates.authority_process import AuthorityProcess, AuthoritySession, NewKey, OrderStep
+from dws.tenancy.records.certificates import BINDING_PAGE
+from dws.tenancy.records.domains import ACME, CONSOLE_DOMAIN, INTERNAL, OFF
+from dws.web.certificates.authority_process import AuthorityProcess, AuthoritySession, NewKey, OrderStep, Sign
+from dws.web.certificates.dns_challenges import DnsChallenges
 from dws.web.certificates.issuance import (
     TICK_S,
     Applicant,
@@ -51,12 +54,16 @@ _CONCURRENT_PREVIEW_ORDERS: Final = 2
 #: After an error in the cluster, such as a full disk, the gateway leaves the host name alone for this long.
 _ERROR_PAUSE_S: Final = 5.0
 
-#: Builds the request for a step, a host name, an order's URL and its key, within one account.
-_StepBuilder = Callable[[Step, str, str, str], OrderStep]
+
+class _Source(NamedTuple):
+    """The authority for a host name, ACME or INTERNAL, and whether the name's domain has chosen it."""
+
+    kind: str
+    is_chosen: bool = False
 
 
 class Issuer:
-    """Orders and renews the certificates of all domains, of `own_hosts` and of admitted previews.
+    """Orders or signs, and renews, the certificates of all domains, of `own_hosts` and of admitted previews.
 
     Use it only on the event loop's thread.
 
@@ -66,15 +73,17 @@ class Issuer:
     """
 
     def __init__(
-        self, name: str, settings: HttpsSettings, own_hosts: Collection[str], identity: KeyPair,
-        client: AsyncClient, watch: ConfigWatch, store: CertificateStore, authority: AuthorityProcess,
-        previews: PreviewCertificates,
+        self, name: str, settings: HttpsSettings, offer: HttpsOffer, own_hosts: Collection[str],
+        identity: KeyPair, client: AsyncClient, watch: ConfigWatch, store: CertificateStore,
+        authority: AuthorityProcess, previews: PreviewCertificates, challenges: DnsChallenges,
     ) -> None:  # fmt: skip
-        # A backup of another cluster may bring an account whose key this cluster cannot decrypt.
-        account = hashlib.sha256(settings.directory.encode() + identity.public).hexdigest()[:32]
-        self._applicant = Applicant(name, account, time.time())
-        self._account_page = ACCOUNTS + account
+        self._name = name
+        self._started_at = time.time()
+        self._challenges = challenges
+        self._sources: tuple[ClusterConfig | None, dict[str, _Source]] = None, {}
+        """A configuration, and the result of `_sources_in` for it."""
         self._settings = settings
+        self._offer = offer
         self._own_hosts = own_hosts
         self._identity = identity
         self._client = client
@@ -99,7 +108,7 @@ class Issuer:
         orders = await read_orders(self._client, list(due))
         # Another gateway may have installed a certificate meanwhile. If it does so from now on, it changes
         # the order's page, and this gateway's claim fails.
-        due, now = self._due(await self._watch.current()), time.time()
+        due, now = self._due(config := await self._watch.current()), time.time()
         # In a random order, gateways rarely compete for the same name.
         self._rng.shuffle(orders)
         read_at = time.monotonic()
@@ -108,66 +117,135 @@ class Issuer:
             order = stored.redated(now - (read_at - self._seen_at[stored]))
             host = order.host
             limit = _CONCURRENT_PREVIEW_ORDERS if self._is_preview(host) else _CONCURRENT_ORDERS
-            if len(self._running) < limit and host in due and self._applicant.may_claim(order, now):
-                self._running[host] = asyncio.create_task(self._attempt(order, version, due[host]))
+            if len(self._running) < limit and host in due:
+                source, current = due[host]
+                # The cluster's own authority has no rate limits, so no earlier failure delays it.
+                if source == INTERNAL:
+                    self._start(host, partial(self._sign, order, version))
+                elif self._applicant(config, host).may_claim(order, now):
+                    self._start(host, partial(self._attempt, config, order, version, current))
 
-    def _due(self, config: ClusterConfig) -> dict[str, HostCertificate | None]:
-        """Return the names that need an order and have none running here, with their current certificates."""
+    def _applicant(self, config: ClusterConfig, host: str) -> Applicant:
+        # A backup of another cluster may bring an account whose key this cluster cannot decrypt. Only a new
+        # account can be bound to an external one.
+        parts = self._settings.directory.encode(), self._identity.public
+        digest = hashlib.sha256(b"".join(parts) + (config.binding.key_id.encode() if config.binding else b""))
+        records = config.dns_provider_of(host), config.binding
+        credentials = " ".join(str(it.added_at) for it in records if it)
+        return Applicant(self._name, digest.hexdigest()[:32], self._started_at, credentials)
+
+    def _sources_in(self, config: ClusterConfig) -> dict[str, _Source]:
+        """Return the domains and own names that this gateway can certify."""
+        if config is not self._sources[0]:
+            chosen = dict.fromkeys(self._own_hosts, "")
+            chosen |= {host: it.certificate for host, it in config.domains_by_name.items()}
+            self._sources = config, {
+                host: _Source(source_of(host, it, self._offer), bool(it)) for host, it in chosen.items()
+                if host != CONSOLE_DOMAIN and it != OFF and not obstacle(config, host, it, self._offer)
+            }  # fmt: skip
+        return self._sources[1]
+
+    def _due(self, config: ClusterConfig) -> dict[str, tuple[str, HostCertificate | None]]:
+        """Return the names that need an order and have none running here, with source and certificate."""
         usable, now = usable_certificates(config, self._identity.public.decode()), time.time()
-        budget = self._previews.budget
-        previews = (it for it in budget.hosts if budget.attempting(it, now, is_renewal=it in usable))
-        hosts = {*config.domains_by_name, *self._own_hosts, *previews} - {*self._running, CONSOLE_DOMAIN}
-        current = ((host, certificate_for(usable, host)) for host in hosts)
-        return {host: it for host, it in current if needs_order(host, it, now)}
+        budget, sources, due = self._previews.budget, self._sources_in(config), {}
+        previews = {
+            it: _Source(ACME) for it in budget.hosts
+            if wildcard_for(it) not in sources and self._is_preview(it)
+            and budget.attempting(it, now, is_renewal=it in usable)
+        }  # fmt: skip
+        for host, source in (previews | sources).items():
+            current = certificate_for(usable, host)
+            if host not in self._running and needs_order(host, current, now, *source):
+                due[host] = source.kind, current
+        return due
 
     def _is_preview(self, host: str) -> bool:
         return host not in self._watch.config.domains_by_name and host not in self._own_hosts
 
-    async def _attempt(self, order: Order, version: int, current: HostCertificate | None) -> None:
-        is_preview = self._is_preview(order.host)
-        for_domain = not is_preview and order.host not in self._own_hosts
-        try:
-            if is_preview and not await self._previews.charge_attempt(order.host, is_renewal=bool(current)):
+    def _start(self, host: str, work: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            try:
+                await work()
+            except Conflict:
+                _log.debug("someone else has taken over the certificate order for %s", host)
+            except Exception as error:
+                text = "cannot order a certificate for %s: %s; retrying"
+                _log.warning(text, host, error, exc_info=not isinstance(error, DwsError | OrderFailed))
                 await asyncio.sleep(_ERROR_PAUSE_S)
-                return
-            old_chain = ""
-            if current is not None and current.directory == self._settings.directory:
-                old_chain = self._store.chain_of(current)
-            async with self._authority.session() as session:
-                account_key, account_version = await self._account_key(session)
-                issuance = Issuance(self._applicant, order, current, self._rng)
-                first = issuance.start(await self._new_sealed_key(session), for_domain, time.time())
-                build_step = partial(OrderStep, account_key, old_chain)
-                await self._carry_out(issuance, first, version, session, build_step, account_version)
-        except Conflict:
-            _log.debug("someone else has taken over the certificate order for %s", order.host)
-        except Exception as error:
-            text = "cannot order a certificate for %s: %s; retrying"
-            _log.warning(text, order.host, error, exc_info=not isinstance(error, DwsError))
+            finally:
+                del self._running[host]
+                self._challenges.sweep_soon()
+
+        self._running[host] = asyncio.create_task(run())
+
+    def _is_for_domain(self, host: str) -> bool:
+        return not self._is_preview(host) and host not in self._own_hosts
+
+    async def _sign(self, order: Order, version: int) -> None:
+        async with self._authority.session() as session:
+            reply = await session.ask(Sign(self._identity.secret.decode(), order.host))
+        order = Order(order.host, for_domain=self._is_for_domain(order.host))
+        await self._install(order, reply.chain, reply.key, version, INTERNAL)
+
+    async def _attempt(
+        self, config: ClusterConfig, order: Order, version: int, current: HostCertificate | None
+    ) -> None:
+        host, applicant, old_chain = order.host, self._applicant(config, order.host), ""
+        if self._is_preview(host) and not await self._previews.charge_attempt(host, is_renewal=bool(current)):
             await asyncio.sleep(_ERROR_PAUSE_S)
-        finally:
-            del self._running[order.host]
+            return
+        if current is not None and (current.host, current.directory) == (host, self._settings.directory):
+            old_chain = self._store.chain_of(current)
+        provider = config.dns_provider_of(host)
+        async with self._authority.session() as session:
+            account_page = ACCOUNTS + applicant.account
+            account_key, account_version = await self._account_key(session, account_page)
+
+            async def ask(it: Ask) -> Progress:
+                await asyncio.sleep(it.after_s)
+                if provider and it.step in (Step.PUBLISH, Step.CHECK):
+                    return await self._challenges.ask(session, provider, it.step, it.order)
+                account = account_key, old_chain, await self._binding(config), bool(provider)
+                request = OrderStep(*account, it.step, host, it.order.url, self._key_of(it.order))
+                reply = await session.ask(request)
+                assert reply.progress is not None
+                return reply.progress
+
+            issuance = Issuance(applicant, order, current, self._rng, by_dns=bool(provider))
+            sealed_key = await self._new_sealed_key(session)
+            first = issuance.start(sealed_key, self._is_for_domain(host), time.time())
+            replace_account = partial(self._store_new_account_key, session, account_page, account_version)
+            await self._carry_out(issuance, first, version, ask, replace_account)
+
+    async def _binding(self, config: ClusterConfig) -> tuple[str, str] | None:
+        if config.binding is None:
+            return None
+        try:
+            return config.binding.key_id, unseal(await self._client.get(BINDING_PAGE), self._identity)
+        except IntegrityError as error:
+            raise OrderFailed(ACCOUNT_REJECTED, f"cannot read the account binding: {error}", True) from None
 
     async def _new_sealed_key(self, session: AuthoritySession) -> bytes:
         return seal((await session.ask(NewKey())).key, self._identity.public)
 
-    async def _account_key(self, session: AuthoritySession) -> tuple[str, int]:
+    async def _account_key(self, session: AuthoritySession, page: str) -> tuple[str, int]:
         """Return the private key of the cluster's account, and its page's version. Create it if necessary."""
-        page = self._account_page
         [stat] = await self._client.stat([page])
         if stat is None:
-            await self._store_new_account_key(session, ABSENT)
+            await self._store_new_account_key(session, page, ABSENT)
             [stat] = await self._client.stat([page])
         return unseal(await self._client.get(page), self._identity), stat.record.version if stat else ABSENT
 
-    async def _store_new_account_key(self, session: AuthoritySession, version: int) -> None:
-        page, key = self._account_page, await self._new_sealed_key(session)
+    async def _store_new_account_key(self, session: AuthoritySession, page: str, version: int) -> None:
+        key = await self._new_sealed_key(session)
         with suppress(Conflict):  # another order was faster, and its key serves all orders
             await self._client.put({page: key}, conditions={page: version})
 
     async def _carry_out(
-        self, issuance: Issuance, first: list[Effect], version: int, session: AuthoritySession,
-        build_step: _StepBuilder, account_version: int,
+        self, issuance: Issuance, first: list[Effect], version: int,
+        send: Callable[[Ask], Coroutine[None, None, Progress]],
+        replace_account: Callable[[], Awaitable[None]],
     ) -> None:  # fmt: skip
         """Run an attempt's effects until there are none left. `version` is that of the order's page."""
         effects = deque(first)
@@ -181,11 +259,12 @@ class Issuer:
                             if not order.claimed_until:
                                 _log.warning("the order for %s failed: %s", order.host, order.error)
                         case Ask() as ask:
-                            request = asyncio.create_task(self._ask(session, build_step, ask))
-                        case Install() as install:
-                            await self._install(install, version)
+                            request = asyncio.create_task(send(ask))
+                        case Install(order, chain):
+                            key, directory = self._key_of(order), self._settings.directory
+                            await self._install(order, chain, key, version, directory)
                         case ReplaceAccount():
-                            await self._store_new_account_key(session, account_version)
+                            await replace_account()
                         case None if request is not None and request.done():
                             finished, request = request, None
                             effects += issuance.on_progress(finished.result(), time.time())
@@ -198,30 +277,22 @@ class Issuer:
             if request is not None and not request.cancel():
                 _log.debug("dropped the authority's reply: %s", request.exception() or request.result().stage)
 
-    async def _ask(self, session: AuthoritySession, build_step: _StepBuilder, ask: Ask) -> Progress:
-        await asyncio.sleep(ask.after_s)
-        order, key = ask.order, self._key_of(ask.order)
-        reply = await session.ask(build_step(ask.step, order.host, order.url, key))
-        assert reply.progress is not None
-        return reply.progress
-
     def _key_of(self, order: Order) -> str:
         try:
             return unseal(order.sealed_key, self._identity)
         except IntegrityError as error:
             raise OrderFailed("invalidOrder", str(error)) from None
 
-    async def _install(self, install: Install, version: int) -> None:
-        order, directory = install.order, self._settings.directory
+    async def _install(self, order: Order, chain: str, key: str, version: int, directory: str) -> None:
         try:
-            pair = TlsPair(install.chain, self._key_of(order), "the authority's reply", "the order's key")
+            pair = TlsPair(chain, key, "the authority's reply", "the order's key")
             details = pair.details()
             if time.time() >= HostCertificate(order.host, details.not_before, details.not_after).renew_at:
                 # Installing it would start the next order at once, without any backoff.
                 raise ConfigError("the new certificate is already due for renewal; check this host's clock")
             certificate = await install_certificate(
                 self._client, order, version, pair, details, self._identity.public, directory,
-                by=self._applicant.name,
+                by=self._name,
             )  # fmt: skip
         except ConfigError as error:
             raise OrderFailed("badCertificate", str(error)) from None

@@ -44,7 +44,8 @@ class ReviewSchedule:
 
     def next_due(self, certificates: Iterable[HostCertificate], now: float) -> HostCertificate | None:
         """Return one of the current certificates to review. Without `on_reviewed`, it is retried later."""
-        current = {_key(it): it for it in certificates if it.directory and now < it.renew_at}
+        ordered = (it for it in certificates if it.directory and not it.is_internal)
+        current = {_key(it): it for it in ordered if now < it.renew_at}
         first_at = now + self._first_delay_s
         self._due_at = {key: credible(self._due_at.get(key, first_at), now, _REVIEW_MAX_S) for key in current}
         self._first_delay_s = REVIEW_EVERY_S

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 from msgspec import Struct
 
@@ -31,3 +32,8 @@ class HttpsSettings(Struct, frozen=True, kw_only=True):
     @property
     def directory(self) -> str:
         return self.acme_directory or LETS_ENCRYPT
+
+    @property
+    def has_other_authority(self) -> bool:
+        """True if the ACME server is neither Let's Encrypt nor its staging server."""
+        return not (urlsplit(self.directory).hostname or "").endswith(".letsencrypt.org")

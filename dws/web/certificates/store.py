@@ -28,6 +28,7 @@ from dws.stores.repairs import report_repair
 from dws.tenancy.certificates import certificate_for, usable_certificates
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import HostCertificate, SealedPair, page_of
+from patterns.address import is_ip
 from patterns.zeromq.curve import KeyPair
 
 _log = logging.getLogger("dws.https")
@@ -57,6 +58,7 @@ class CertificateStore:
         self._file = file
         self._may_write = may_write
         self._copy = _read(file)
+        self._first_address = _first_address(self._copy)
         self._scrub_at = 0.0
         self._config: ClusterConfig | None = None
         """The configuration that the copy matches."""
@@ -83,6 +85,10 @@ class CertificateStore:
             return None
         return self._context_of(certificate.host)
 
+    def context_for_any_address(self) -> ssl.SSLContext | None:
+        """Return the TLS context of the first IP address that has a certificate, if any has one."""
+        return self._context_of(self._first_address) if self._first_address else None
+
     def _load(self, host: str) -> ssl.SSLContext | None:
         pair = self._copy.pairs[host]
         try:
@@ -108,13 +114,17 @@ class CertificateStore:
         errors = await _fetch(client, changed, new)
         self.was_updated = True
         if new != old:
-            self._copy = new
+            self._copy, self._first_address = new, _first_address(new)
             self._context_of.cache_clear()
             if self._may_write:
                 await asyncio.to_thread(_write, self._file, new)
         if errors:
             raise Unavailable(errors[0])
         self._config = config
+
+
+def _first_address(copy: _Copy) -> str:
+    return min(filter(is_ip, copy.certificates), default="")
 
 
 async def _fetch(client: AsyncClient, certificates: list[HostCertificate], copy: _Copy) -> list[str]:

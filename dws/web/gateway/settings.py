@@ -85,6 +85,10 @@ class CombinedSettings(GatewaySettings, frozen=True, kw_only=True):
         hosts += self.console_hosts if self.has_console else ()
         return (*super().certificate_hosts, *(host for host in hosts if not is_local_name(host)))
 
+    @property
+    def optional_hosts(self) -> tuple[str, ...]:
+        return (*self.reserved_hosts, *(self.for_s3().optional_hosts if self.has_s3 else ()))
+
     def for_s3(self) -> S3GatewaySettings:
         domains = (*self.s3_domains, *(self.bucket_domains if self.hostname else ()))
         return S3GatewaySettings(

@@ -31,6 +31,10 @@ class S3GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
     def certificate_hosts(self) -> tuple[str, ...]:
         return (*self.s3_hosts, *self.s3_domains)
 
+    @property
+    def optional_hosts(self) -> tuple[str, ...]:
+        return tuple(f"*.{it}" for it in self.s3_domains)
+
 
 class S3FrontEnd(ApiFrontEnd):
     role = "s3"

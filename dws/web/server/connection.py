@@ -49,7 +49,7 @@ class Connection(asyncio.BufferedProtocol):
         self.service = service
         self.host = bracketed(host)
         self.port = port
-        self.tls = Tls(service.tls) if service.tls is not None else None
+        self.tls = Tls(service.tls, descriptor=socket) if service.tls is not None else None
         self.is_at_eof = False
         self.active_at = service.now
         """The time of the last output. Input does not count, because a client could send a head slowly."""

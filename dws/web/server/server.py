@@ -33,6 +33,7 @@ from dws.web.server.handover.bulk_worker import BulkWorker
 from dws.web.server.handover.channel import Peer
 from dws.web.server.nghttp2 import api as nghttp2
 from dws.web.server.service import HttpService
+from dws.web.server.tls import ServerSession
 from dws.web.server.writer import TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES
 from patterns.address import Address, plain_host
 from patterns.zeromq.resolver import bind_address
@@ -256,7 +257,8 @@ def _selecting(
     prepared: WeakSet[ssl.SSLContext] = WeakSet()
 
     def select(session: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: object) -> int | None:
-        if (context := (context_for(name) if name else None) or default) is None:
+        assert isinstance(session, ServerSession)
+        if (context := context_for(name or session.local_address()) or default) is None:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
         if context not in prepared:
             context.set_alpn_protocols(protocols)
@@ -265,7 +267,7 @@ def _selecting(
         return None
 
     selecting = server_context()
-    selecting.sni_callback = select
+    selecting.sslobject_class, selecting.sni_callback = ServerSession, select
     return selecting
 
 

@@ -4,22 +4,35 @@ The event loop's own TLS is not used because it hides the first bytes, which are
 and it loses the last bytes of a connection that is read slowly or is reset. It also has no half-close.
 """
 
+import os
+import socket
 import ssl
 from contextlib import suppress
 from typing import Final
 
 from dws.protocol.limits import KIB
 from dws.web.server.budget import Claim
+from patterns.address import plain_host
 
 _RECORD_BYTES: Final = 16 * KIB
 #: OpenSSL's buffers never shrink, so they get no more than this at a time.
 _STEP_BYTES: Final = 2 * _RECORD_BYTES
 
 
+class ServerSession(ssl.SSLObject):
+    """A session that knows its socket, because a client sends no server name for an IP address."""
+
+    descriptor = -1
+
+    def local_address(self) -> str:
+        with socket.socket(fileno=os.dup(self.descriptor)) as connection:
+            return plain_host(connection.getsockname()[0])
+
+
 class Tls:
     """The server's side, or the client's side of a connection to `server_name`."""
 
-    def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
+    def __init__(self, context: ssl.SSLContext, server_name: str | None = None, descriptor: int = -1) -> None:
         self.is_begun = False
         self.has_ended = False
         """True once the peer has sent close_notify."""
@@ -27,6 +40,8 @@ class Tls:
         """The claim of the one request that also counts the encrypted piece that waits for the socket."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
+        if isinstance(self._session, ServerSession):
+            self._session.descriptor = descriptor
         if server_name is not None:
             with suppress(ssl.SSLWantReadError):
                 self._session.do_handshake()

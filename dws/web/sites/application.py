@@ -30,7 +30,7 @@ from dws.protocol.urls import (
     normalize_path,
 )
 from dws.tenancy.records import AccessKey
-from dws.tenancy.validation import could_be_domain
+from dws.tenancy.validation import is_dns_name
 from dws.web.base.auth.csrf import is_from_local_page
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS
@@ -195,7 +195,7 @@ class Application(FrontEndApp):
             return
         if path not in HEALTH_PATHS:
             await pipeline.update_config(request, path)
-        elif could_be_domain(host_of(request.known)):
+        elif is_dns_name(host_of(request.known)):
             # A health check must get its answer even if the cluster has never been reached.
             await link.watch.recent()
         pipeline.attribute(request)

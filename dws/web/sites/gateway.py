@@ -188,7 +188,7 @@ class Gateway(Application):
                 source, self.apps, permission, self.proxies, self,
                 redirector=self._redirect_headers if settings.mode == REDIRECT else None,
                 sites=settings.sites, listings=settings.listings, url=url, hostname=settings.hostname,
-                relays=self.relays,
+                relays=self.relays, is_gateway=True,
             )  # fmt: skip
 
         self.pipeline = make_pipeline(link, self.permission)

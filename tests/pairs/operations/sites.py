@@ -147,6 +147,16 @@ def add_domain(step: Step) -> None:
     step.bucket.has_domain = True
 
 
+@operation(1, accepts_uploads, lambda step: step.bucket.has_domain)
+def choose_certificate(step: Step) -> None:
+    """The choice of plain HTTP and a DNS provider change nothing about who can read a domain."""
+    admin, domain = step.cluster.admin, step.bucket.domain
+    chosen = "off" if step.flip("off") else ""
+    assert admin.set_domain(domain, certificate=chosen).certificate == chosen
+    admin.add_dns_provider(domain, "rfc2136", {"server": "127.0.0.1", "key_name": "dws", "secret": "AA=="})
+    assert domain in [it.domain for it in admin.dns_providers()]
+
+
 @operation(1, lambda step: step.bucket.has_domain)
 def remove_domain(step: Step) -> None:
     step.cluster.admin.remove_domain(step.bucket.domain)

@@ -30,7 +30,8 @@ THROUGH_TUNNEL = {
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
         "proxy ls", "bucket uploads", "bucket abort-uploads shop", "bucket prune-releases blog --yes",
         "logs", "bucket confirm shop", "apply cluster.toml", "export --name test",
-        "trace heartbeats --for 100ms",
+        "trace heartbeats --for 100ms", "cert dns ls",
+        "cert dns add shop.test rfc2136 server=127.0.0.1 key_name=dws secret=AA==",
     ],
     exits.NOT_FOUND: [
         "access-key revoke none", "alert rm none", "alert test none", "app-group rm /none east",
@@ -38,7 +39,7 @@ THROUGH_TUNNEL = {
         "bucket rm none", "bulk abandon none", "cert renew none.test", "cert rm none.test",
         "domain rm none.test", "mv /shop/none /shop/b", "password rm /none --yes", "rm /shop/none",
         "access-key unrestrict none", "proxy rm none.test", "proxy set none.test :3000",
-        "access-key set none --read /shop",
+        "access-key set none --read /shop", "cert root", "cert bind --remove", "cert dns rm none.test",
     ],
     exits.FAILED: [
         "bucket reopen none --yes", "cert retry none.test", "node drain none", "node forget none",

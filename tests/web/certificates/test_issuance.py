@@ -26,6 +26,7 @@ from dws.web.certificates.issuance import (
     Step,
     after_visit,
     needs_order,
+    needs_record,
 )
 
 HOST, DAY_S = "shop.example.org", 86_400
@@ -46,7 +47,9 @@ def started(order: Order, current: HostCertificate | None = None) -> tuple[Issua
     ("host", "certificate", "now", "expected"),
     [
         (HOST, None, 0, True),
-        ("*.example.org", None, 0, False),
+        (HOST, replace(ISSUED, host="*.example.org"), 749, False),
+        (HOST, replace(ISSUED, host="*.example.org"), 750, True),
+        (HOST, replace(ISSUED, directory="internal"), 0, True),
         (HOST, ISSUED, 599, False),
         (HOST, ISSUED, 600, True),
         (HOST, replace(ISSUED, directory=""), 1000, False),
@@ -68,6 +71,8 @@ def test_order_is_needed_only_for_a_missing_certificate_or_a_due_renewal(
         (Order(HOST, "account", claimed_until=200), True),
         (Order(HOST, "account", retry_at=201), False),
         (Order(HOST, "account", blocked_until=201), False),
+        (Order(HOST, "account", retry_at=201, credentials="old"), True),
+        (Order(HOST, "account", blocked_until=201, credentials="old"), False),
         (Order(HOST, "other", failed_at=99, retry_at=999, blocked_until=999), True),
         (Order(HOST, "other", failed_at=101, retry_at=999), False),
         (Order(HOST, "other", claimed_until=201), False),
@@ -90,6 +95,43 @@ def test_each_result_is_saved_before_the_next_step() -> None:
         (Progress("url", Stage.ISSUED, chain="chain"), [Install(PLACED, "chain")]),
     ]:
         assert attempt.on_progress(progress, 0.0) == expected
+
+
+def test_the_default_of_a_private_name_does_not_replace_a_working_certificate() -> None:
+    cases = (899, False), (900, False), (0, True)
+    assert [needs_order(HOST, ISSUED, now, "internal", it) for now, it in cases] == [False, True, True]
+
+
+def test_a_txt_record_is_validated_only_when_all_name_servers_have_it() -> None:
+    attempt = Issuance(GATEWAY, PLACED, None, Random(0), by_dns=True)
+    attempt.start(b"new", True, 0.0)
+    lagging = Progress("url", Stage.PROPAGATING, lagging=("ns2:53",))
+    replies = [Progress("url", Stage.CHALLENGE, PLACED.challenge), *[lagging] * 9]
+    replies += [Progress("url", Stage.PUBLISHED), Progress("url", Stage.CHALLENGE, PLACED.challenge)]
+    steps = [attempt.on_progress(it, 0.0)[-1].step for it in replies]
+    assert steps == [Step.PUBLISH, *[Step.CHECK] * 7, Step.PUBLISH, Step.CHECK, Step.VALIDATE, Step.FETCH]
+
+
+def test_a_zone_that_does_not_update_ends_the_attempt_and_keeps_the_order() -> None:
+    attempt, _ = started(PLACED)
+    [save] = attempt.on_progress(Progress("url", Stage.PROPAGATING, lagging=("ns2:53",)), ATTEMPT_MAX_S)
+    assert (save.order.error_kind, save.order.url, save.order.rejections_until) == ("dnsNotUpdated", "url", 0)
+    assert "ns2:53" in save.order.error
+
+
+@pytest.mark.parametrize(
+    ("order", "started_at", "expected"),
+    [
+        (replace(PLACED, claimed_until=1000), 0, True),
+        (replace(PLACED, retry_at=2000), 0, True),
+        (PLACED, 990, True),
+        (PLACED, 0, False),
+        (replace(PLACED, claimed_until=1000, challenge="other"), 0, False),
+        (Order(HOST), 990, False),
+    ],
+)
+def test_a_txt_record_stays_while_its_order_goes_on(order: Order, started_at: float, expected: bool) -> None:
+    assert needs_record(order, PLACED.challenge, started_at, 1000.0) == expected
 
 
 def test_an_abandoned_order_is_continued_with_its_key_but_only_at_its_authority() -> None:

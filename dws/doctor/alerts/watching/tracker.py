@@ -31,6 +31,7 @@ _WARNINGS: Final = {
     "disk-filling": "disk-full",
     "inodes-low": "disk-full",
     "certificate-ends": "certificate",
+    "host-certificate-failed": "host-certificate-expired",
     "host-certificate-expiring": "host-certificate-expired",
 }
 #: The problems that mean that a host or a node is not running, or is only just back.

@@ -86,7 +86,7 @@ def _fact(caller: Caller, prefix: str, *added: SitePassword) -> Fact:
 
 def _is_address(caller: Caller, path: str) -> bool:
     """Return True if an admin names an address, such as `HOST/PATH/`. No grant covers that."""
-    return bool(host_and_path(path)[0]) and caller.may(Action.ADMINISTER)
+    return bool(host_and_path(path, caller.config)[0]) and caller.may(Action.ADMINISTER)
 
 
 def _check_change(caller: Caller, path: str) -> None:

@@ -26,7 +26,7 @@ from dws.tenancy.certificates import (
 )
 from dws.tenancy.orders import ORDERS, orders_of
 from dws.tenancy.records import Domain, page_of, view_of
-from dws.tenancy.records.domains import rule_view
+from dws.tenancy.records.domains import OFF, rule_view
 from dws.tenancy.records.restrictions import Right
 from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_of
@@ -242,6 +242,8 @@ def site_url(call: Call, domains: list[Domain], path: str) -> str | None:
     for domain in domains:
         if domain.host.startswith("*."):
             continue
+        if domain.certificate == OFF and not gateway_url.startswith("http:"):
+            return url_on_domain(domain, path, "http", None)
         if gateway_url:
             gateway = urlsplit(gateway_url)
             return url_on_domain(domain, path, gateway.scheme, gateway.port)

@@ -42,7 +42,7 @@ from dws.runtime.log_format import LimitedLog
 from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import SECRET_FIELD, PreviewHost, parse_preview_host
 from dws.tenancy.proxies import PLACEHOLDERS
-from dws.tenancy.validation import could_be_domain
+from dws.tenancy.validation import is_dns_name
 from dws.web.base.auth.permission import Permission, has_access_key, send_error
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
@@ -214,7 +214,7 @@ class Pipeline:
         self, link: ClusterLink, apps: AppRouter, permission: Permission, proxies: TrustedProxies,
         metrics: MetricsRecorder, *, redirector: Redirector | None = None,
         sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "", hostname: str = "",
-        relays: Proxies,
+        relays: Proxies, is_gateway: bool = False,
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
         self.resolver = Resolver(link, apps, sites=sites or {}, hostname=hostname, listings=listings, url=url)
@@ -236,13 +236,17 @@ class Pipeline:
         self._redirector = redirector
         self._sites = sites or {}
         self._hostname = hostname
+        self._is_gateway = is_gateway
         self._failure_log = LimitedLog(_log, _WARN_EVERY_S)
 
     def table_of(self, request: Exchange) -> RouteTable:
         """Return the route table of a request's host name."""
-        return self.resolver.table_for(
-            host_of(request.known) if self._watch.config.domains or self._sites else ""
-        )
+        host = host_of(request.known) if self._watch.config.domains or self._sites else ""
+        table = self.resolver.table_for(host)
+        # Health checks, deploys and the gateway's redirects to web servers also arrive at such a name.
+        if table.is_bare and not (self._is_gateway and is_content(normalize_path(request.path))):
+            return self.resolver.table_for("")
+        return table
 
     def attribute(self, request: Exchange, table: RouteTable | None = None) -> None:
         """Set the site and the bucket of a request for the logs, as far as the configuration tells them."""
@@ -262,7 +266,7 @@ class Pipeline:
             return hint
         host = host_of(request.known)
         is_known = host in self._sites or host in self._permission.own_hosts or host == self._hostname
-        if is_known or is_local_name(host) or not could_be_domain(host):
+        if is_known or is_local_name(host) or not is_dns_name(host):
             return ""
         return f"{host} is not a domain of this cluster; "
 

@@ -1,0 +1,120 @@
+"""DNS-01 and account binding, with real gateways, pebble's validation and BIND."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from patterns.address import Address
+from tests.support.acme_server import CHALLENGE, NEW_ORDER
+from tests.support.bind import Bind, needs_bind
+from tests.support.launcher.launch import launch
+from tests.support.pebble import Pebble, needs_pebble
+from tests.support.waiting import until
+from tests.web.certificates.gateways import PAGES, secure_visit, visit
+
+pytestmark = [pytest.mark.slow, needs_pebble, needs_bind]
+
+WILDCARD, RECORD = "*.apps.example.org", "_acme-challenge.apps.example.org"
+MAC_KEY = "c2VjcmV0LW9mLXRoZS1leHRlcm5hbC1hY2NvdW50LTE"
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def bind(tmp_path, stack):
+    return Bind(tmp_path / "bind", stack, {"example.org": "_acme-challenge.shop CNAME shop.delegated"})
+
+
+@pytest.fixture
+def pebble(tmp_path, stack, bind):
+    return Pebble(tmp_path / "pebble", stack, name_server=bind.address)
+
+
+def add_provider(cluster, bind, secret=""):
+    options = f"server={bind.address}", "key_name=dws", "secret", "--name-server", bind.address
+    line = f"{secret or bind.options['secret']}\r\n"
+    cluster.command("cert", "dns", "add", "Example.org", "rfc2136", *options, input=line)
+
+
+def info_of(cluster, host):
+    return next(it for it in cluster.admin.certificates() if it.host == host)
+
+
+@pytest.mark.parametrize("hosts", [1, 3])
+def test_wildcards_are_issued_and_renewed(tmp_path, bind, pebble, hosts):
+    flags = *pebble.flags, "--hostname", "dws.example.org", "--redirect-port", -1
+    with launch(tmp_path / "cluster", *flags, hosts=hosts) as cluster:
+        gateways = [("127.0.0.1", Address.parse(it.url).port) for it in cluster.hosts]
+        until(lambda: len(cluster.admin.status().front_ends) == hosts, "the gateways' heartbeats")
+        cluster.admin.put(PAGES)
+        refused = cluster.command("domain", "add", WILDCARD, "--to", "/blog", check=False)
+        assert refused.exit_code and "dws cert dns add apps.example.org" in refused.stderr
+        add_provider(cluster, bind)
+        cluster.command("domain", "add", WILDCARD, "--to", "/blog")
+        cluster.command("domain", "add", "*.preview.example.org", "--previews")
+        serials = {secure_visit(it, "a.apps.example.org", pebble.root).serial for it in gateways}
+        assert len(serials) == 1
+        for host in ("s3.dws.example.org", "photos.s3.dws.example.org", "any.preview.example.org"):
+            assert secure_visit(gateways[-1], host, pebble.root).status in (400, 403, 404)
+
+        # The challenge of this name is delegated, and its address works as soon as it is printed.
+        (site := tmp_path / "site").mkdir()
+        (site / "index.html").write_text("shop")
+        printed = cluster.command("deploy", site, "--to", "/www", "--domain", "shop.example.org").stdout
+        assert "https://shop.example.org" in printed
+        assert {visit(it, "shop.example.org", root=pebble.root).body for it in gateways} == {b"shop"}
+
+        # Previews and further domains use the wildcards.
+        until(lambda: {it.state for it in cluster.admin.certificates()} == {"valid"}, "all certificates")
+        orders = pebble.count(NEW_ORDER)
+        assert ".preview.example.org" in cluster.command("deploy", site, "--to", "/www", "--preview").stdout
+        cluster.command("domain", "add", "b.apps.example.org", "--to", "/shop")
+        assert visit(gateways[0], "b.apps.example.org", root=pebble.root).serial in serials
+        cluster.command("cert", "renew", WILDCARD)
+        for gateway in gateways:
+            secure_visit(gateway, "b.apps.example.org", pebble.root, unlike=min(serials))
+        assert pebble.count(NEW_ORDER) == orders + 1
+        names = RECORD, "_acme-challenge.s3.dws.example.org", "shop.delegated.example.org"
+        until(lambda: not any(map(bind.txt, names)), "the removal of the TXT records")
+        assert "Traceback" not in cluster.output and bind.options["secret"] not in cluster.output
+
+
+def test_a_wrong_secret_is_explained_and_a_killed_gateway_leaves_no_record(site, bind, pebble):
+    cluster, flags = site.cluster, (*pebble.flags, "--redirect-port", -1)
+    site.gateway(1, *flags)
+    add_provider(cluster, bind, secret="d3Jvbmc=")
+    site.client.add_domain(WILDCARD, to="/blog")
+    until(lambda: info_of(cluster, WILDCARD).state == "failed", "the failure")
+    for command in (("cert", "ls"), ("doctor",)):
+        assert "rfc2136 did not change the record" in " ".join(site.dws(*command).output.split())
+
+    published = []
+
+    def kill_at_validation(path):
+        if path.startswith(CHALLENGE) and not published:
+            published.append(bind.txt(RECORD))
+            cluster.kill("gateway-1")
+
+    pebble.after = kill_at_validation
+    add_provider(cluster, bind)
+    until(lambda: published and not cluster.is_running("gateway-1"), "the validation")
+    assert bind.txt(RECORD) == published[0] != set()
+    gateway = site.gateway(2, *flags)
+    assert secure_visit(gateway, "a.apps.example.org", pebble.root).status == 200
+    until(lambda: not bind.txt(RECORD), "the removal of the TXT record")
+    assert pebble.count(NEW_ORDER) == 1
+
+
+def test_an_authority_that_demands_account_binding_certifies_an_address(site, tmp_path, stack):
+    pebble = Pebble(tmp_path / "pebble", stack, mac_keys={"kid": MAC_KEY})
+    gateway = site.gateway(1, *pebble.flags, "--redirect-port", pebble.http_port)
+    site.client.add_domain("127.0.0.1", to="/shop")
+    until(lambda: "dws cert bind" in info_of(site.cluster, "127.0.0.1").remedy, "the refusal")
+    site.cluster.command("cert", "bind", "kid", input=MAC_KEY[::-1])
+    until(lambda: "any key of `dws cert bind`" in info_of(site.cluster, "127.0.0.1").remedy, "the refusal")
+    site.cluster.command("cert", "bind", "kid", input=f'"{MAC_KEY}="\n')
+    assert secure_visit(gateway, "127.0.0.1", pebble.root).body == PAGES["/shop/index.html"]
