@@ -244,7 +244,8 @@ async def uncertified_hosts(client: CertificateCalls, hosts: Sequence[str]) -> l
 
     If one of the others has a new certificate, this waits until the gateways have loaded it.
     """
-    offer = offer_of(await client.status())
+    if (offer := offer_of(await client.status())) is None:
+        return []  # Any HTTPS is that of a reverse proxy.
     config, infos = await client._certificate_states()
     if pages := {records.page_of(it) for host in hosts if (it := certificate_for(config.certificates, host))}:
         newest_at = max((it.record.modified for it in await client.stat(pages) if it), default=0.0)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dws.primitives.printable import shell_word
 from dws.protocol.limits import CERTIFICATE_WARNING_S
 from dws.protocol.messages import HttpsOffer
+from dws.protocol.public_names import is_local_name
 from dws.tenancy.authorities import is_private_name, obstacle, wildcard_remedy
 from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, DNS_NOT_UPDATED, DNS_REFUSED, Order
@@ -115,13 +116,14 @@ def certificate_infos(
             # The certificate of the former authority is served until the chosen one has issued its own.
             pending = CertificateInfo(host, CertificateState.PENDING, certificate)
             infos.append(_failed(config, order, certificate, now) if order.error and is_public else pending)
-        else:
+        # The names below localhost are left behind when a cluster gets its real `hostname`.
+        elif domain or not (certificate.is_internal and is_local_name(host)) or now < certificate.renew_at:
             infos.append(_with_certificate(config, certificate, order, now))
     return infos
 
 
 def uncertified(
-    config: ClusterConfig, infos: Iterable[CertificateInfo], offer: HttpsOffer | None, hosts: Iterable[str]
+    config: ClusterConfig, infos: Iterable[CertificateInfo], offer: HttpsOffer, hosts: Iterable[str]
 ) -> list[CertificateInfo]:
     """Return those of `hosts` at which HTTPS does not work. The state is PENDING if a wait will help."""
     known, found = {it.host: it for it in infos}, []
@@ -130,10 +132,9 @@ def uncertified(
         chosen = domain.certificate if domain else ""
         # A preview is listed only once its order has begun, and never if a wildcard covers it.
         info = known.get(host) or known.get(wildcard_for(host), CertificateInfo(host, CertificateState.NONE))
-        if info.state is CertificateState.NONE:
-            problem = offer and obstacle(config, host, chosen, offer)
-            if offer is None or (problem and offer.has_files):
-                continue  # A reverse proxy or the gateway's files provide the certificate.
+        if info.state in (CertificateState.NONE, CertificateState.PENDING):
+            if (problem := obstacle(config, host, chosen, offer)) and offer.has_files:
+                continue  # The gateway's own files may cover the name.
             reason, remedy = problem or ("", "")
             state = CertificateState.NONE if problem else CertificateState.PENDING
             info = replace(info, state=state, reason=reason, remedy=remedy)
@@ -146,12 +147,13 @@ def _with_certificate(
     config: ClusterConfig, certificate: HostCertificate, order: Order, now: float
 ) -> CertificateInfo:
     host, state = order.host, _troubled_state(certificate, now)
+    due_at = certificate.renew_at if certificate.host == host else certificate.overdue_at
     if not certificate.directory:
         if now >= max(certificate.renew_at, certificate.not_after - CERTIFICATE_WARNING_S):
             reason = "dws does not renew a certificate that was attached"
             remedy = f"replace it with `dws cert attach`, or remove it: dws cert rm '{certificate.host}'"
             return CertificateInfo(host, state, certificate, "attached", reason, remedy)
-    elif order.error and now >= certificate.renew_at:
+    elif order.error and now >= due_at:
         return _failed(config, order, certificate, now)
     elif now >= certificate.overdue_at:
         step = "check that the cluster accepts writes" if certificate.is_internal else _ordering_step(host)

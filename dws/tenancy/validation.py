@@ -215,6 +215,6 @@ def checked_redirect(text: str, domain: str = "") -> str:
     if url.query or url.fragment or url.username is not None:
         raise BadRequest(f"{problem}, without a query, fragment or user name")
     host = bracketed(url.hostname) if ":" in url.hostname else _ascii_host(url.hostname)
-    if host == domain:
+    if plain_host(host) == domain:
         raise BadRequest(f"{host} cannot redirect to itself")
     return f"{url.scheme}://{host}{port}{quote(url.path, safe='/%~').rstrip('/')}"

@@ -103,3 +103,13 @@ def test_state_follows_the_chosen_authority(chosen, directory, order, state) -> 
 def test_an_ordered_wildcard_takes_over_only_from_its_own_kind(directory, days, is_used) -> None:
     wildcard = replace(WILDCARD, directory=directory, not_after=days * DAY_S)
     assert (certificate_for({HOST: ORDERED, wildcard.host: wildcard}, HOST) is wildcard) == is_used
+
+
+def test_an_unused_internal_certificate_of_localhost_raises_no_alarm() -> None:
+    certificate = replace(ORDERED, host="s3.localhost", directory="internal", for_domain=False)
+    assert [[it.state for it in infos([certificate], day=day)] for day in (0, 91)] == [["valid"], []]
+
+
+def test_an_old_failure_of_a_name_does_not_count_against_the_wildcard_that_covers_it() -> None:
+    found = infos([DOMAIN, replace(WILDCARD, directory="https://ca")], FAILED, day=61)
+    assert [it.state for it in found] == ["valid", "valid"]

@@ -42,5 +42,6 @@ def wait_for_certificates(look_up: Callable[[], list[CertificateInfo]]) -> None:
         return
     for info in infos:
         why = "; its order is still running" * (info.state is CertificateState.PENDING)
-        output.warn(f"{info.host} has no certificate yet, so HTTPS fails for it{why}; see `dws cert ls`")
+        what = "an expired certificate" if info.state is CertificateState.EXPIRED else "no certificate yet"
+        output.warn(f"{info.host} has {what}, so HTTPS fails for it{why}; see `dws cert ls`")
     explain_certificates(infos)

@@ -149,9 +149,10 @@ class Issuer:
         """Return the names that need an order and have none running here, with source and certificate."""
         usable, now = usable_certificates(config, self._identity.public.decode()), time.time()
         budget, sources, due = self._previews.budget, self._sources_in(config), {}
+        # A preview that has a certificate of its own keeps a valid one, as it may hide the wildcard.
         previews = {
-            it: _Source(ACME) for it in budget.hosts
-            if wildcard_for(it) not in sources and self._is_preview(it)
+            it: sources.get(wildcard_for(it), _Source(ACME)) for it in budget.hosts
+            if (it in usable or wildcard_for(it) not in sources) and self._is_preview(it)
             and budget.attempting(it, now, is_renewal=it in usable)
         }  # fmt: skip
         for host, source in (previews | sources).items():

@@ -4,7 +4,6 @@ The event loop's own TLS is not used because it hides the first bytes, which are
 and it loses the last bytes of a connection that is read slowly or is reset. It also has no half-close.
 """
 
-import os
 import socket
 import ssl
 from contextlib import suppress
@@ -25,8 +24,11 @@ class ServerSession(ssl.SSLObject):
     descriptor = -1
 
     def local_address(self) -> str:
-        with socket.socket(fileno=os.dup(self.descriptor)) as connection:
-            return plain_host(connection.getsockname()[0])
+        borrowed = socket.socket(fileno=self.descriptor)
+        try:
+            return plain_host(borrowed.getsockname()[0])
+        finally:
+            borrowed.detach()
 
 
 class Tls:
