@@ -83,7 +83,7 @@ class DnsChallenges:
             if time.time() < page.modified + _GIVE_UP_S:
                 self._retry_at[page.name] = time.monotonic() + _RETRY_S
                 return
-        await self._client.remove([page.name])
+        await self._client.remove([page.name], with_config=True)
 
     async def _access(self, provider: DnsProvider) -> DnsAccess:
         try:
