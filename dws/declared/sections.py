@@ -144,6 +144,8 @@ class _Domains(Section[Domain]):
         if "redirect_to" in values:
             with blaming("redirect_to"):
                 record = replace(record, redirect_to=validation.checked_redirect(record.redirect_to, host))
+        with blaming("certificate"):
+            validation.checked_source(record.certificate)
         with blaming("hsts"):
             validation.check_hsts(record.hsts_s or 0)
         rules = tuple(_revealed(index, rule, old) for index, rule in enumerate(record.rules))

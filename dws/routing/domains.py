@@ -14,8 +14,8 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.proxies import checked_proxy, checked_upstreams, pinned
 from dws.tenancy.proxy_domains import check_names_free
 from dws.tenancy.records import Domain, ProxyUpstream, Rule
-from dws.tenancy.records.domains import ALIASES_MAX, CERTIFICATE_SOURCES, CONSOLE_DOMAIN, OFF, split_domain
-from dws.tenancy.validation import checked_host
+from dws.tenancy.records.domains import ALIASES_MAX, CONSOLE_DOMAIN, OFF, split_domain
+from dws.tenancy.validation import checked_host, checked_source
 
 
 def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str, str]) -> Domain:
@@ -38,7 +38,7 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
         raise BadRequest(f"{CONSOLE_DOMAIN} stands for the console, so it can have only rules with guards")
     if domain.host == CONSOLE_DOMAIN and any(it.passwords for it in domain.rules):
         raise BadRequest("the console needs the Authorization header itself; use `allow` or `forward_auth`")
-    _check_certificate(domain)
+    _check_certificate(domain := replace(domain, certificate=checked_source(domain.certificate)))
     old = config.domains.get(domain.host)
     rules = tuple(
         _with_hosts(domain.host, index, rule, old.rules if old else (), host_ids)
@@ -56,15 +56,12 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
 
 
 def _check_certificate(domain: Domain) -> None:
-    if domain.certificate not in ("", *CERTIFICATE_SOURCES):
-        choices = ", ".join(CERTIFICATE_SOURCES)
-        raise BadRequest(f"a domain's certificate must be one of {choices}, got {domain.certificate[:80]!r}")
     if domain.certificate and domain.host == CONSOLE_DOMAIN:
         raise BadRequest(f"{CONSOLE_DOMAIN} stands for the console, so it has no certificate to choose")
     if domain.certificate == OFF and domain.is_for_previews:
         raise BadRequest("the links to previews are secrets, so a preview domain cannot turn HTTPS off")
     if domain.certificate == OFF and domain.hsts_s:
-        raise BadRequest(f"HSTS makes browsers refuse plain HTTP for {domain.host}; turn HSTS off first")
+        raise BadRequest(f"{domain.host} cannot have both HSTS and plain HTTP; choose one of them")
 
 
 def _with_hosts(host: str, index: int, rule: Rule, earlier: Sequence[Rule], ids: Mapping[str, str]) -> Rule:

@@ -22,13 +22,13 @@ from dws.errors import (
 )
 from dws.hazards import ALLOW_LOSSES, Hazard, Unsafe
 from dws.protocol.limits import KIB
-from dws.protocol.messages import ABSENT, ANY
+from dws.protocol.messages import ABSENT, ANY, HttpsOffer
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy import records, validation
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.authorities import offer_of
+from dws.tenancy.authorities import choice_of, obstacle, offer_of
 from dws.tenancy.certificates import CertificateInfo, certificate_for, certificate_infos, uncertified
 from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.dns_providers import checked_options, server_address
@@ -48,6 +48,9 @@ _WRITE_TRIES: Final = 5
 _NAMES_SHOWN: Final = 5
 #: Each gateway process learns of a new certificate within a second, and then fetches it.
 _LOADING_S: Final = 1.5
+#: A script may ask for the root just after it has started a host, or has added the first internal name.
+_FIRST_SIGNING_S: Final = 10.0
+_POLL_S: Final = 0.25
 _OPTIONS_MAX_BYTES: Final = 32 * KIB
 _NAME_SERVERS_MAX: Final = 8
 
@@ -57,22 +60,26 @@ class CertificateCalls(ClientCalls):
 
     async def certificates(self) -> list[CertificateInfo]:
         """Return the state of HTTPS for every domain and every other name with a certificate, by name."""
-        return (await self._certificate_states())[1]
+        return (await self._certificate_states(offer_of(await self.status())))[1]
 
-    async def _certificate_states(self) -> tuple[ClusterConfig, list[CertificateInfo]]:
+    async def _certificate_states(
+        self, offer: HttpsOffer | None
+    ) -> tuple[ClusterConfig, list[CertificateInfo]]:
         # Orders come first, so that one that ends meanwhile does not appear to have left no certificate.
         orders = orders_of(await self.internal.records(ORDERS))
         config = ClusterConfig(await self.internal.records(CONFIG_PREFIX))
         public_key = await self.internal.cluster_public_key() or b""
-        return config, certificate_infos(config, orders, public_key.decode(), time.time())
+        return config, certificate_infos(config, orders, public_key.decode(), time.time(), offer=offer)
 
     async def root_certificate(self) -> str:
         """Return the PEM root of the cluster's own authority. Raises NotFound before its first use."""
-        public_key = (await self._public_key()).decode()
-        for it in await self.internal.settings(records.CERTIFICATES, HostCertificate):
-            if it.is_internal and it.sealed_for == public_key:
-                chain = msgspec.json.decode(await self.get(records.page_of(it)), type=SealedPair).chain
-                return chain[chain.rindex("-----BEGIN") :]
+        public_key, deadline = (await self._public_key()).decode(), time.monotonic() + _FIRST_SIGNING_S
+        while time.monotonic() < deadline:
+            for it in await self.internal.settings(records.CERTIFICATES, HostCertificate):
+                if it.is_internal and it.sealed_for == public_key:
+                    chain = msgspec.json.decode(await self.get(records.page_of(it)), type=SealedPair).chain
+                    return chain[chain.rindex("-----BEGIN") :]
+            await self._runner.sleep(_POLL_S)
         raise NotConfigured("no name has an internal certificate; add a domain with --certificate internal")
 
     async def dns_providers(self) -> list[DnsProvider]:
@@ -205,7 +212,7 @@ class CertificateCalls(ClientCalls):
     async def renew_certificate(self, host: str, *, by: str = "") -> None:
         """Have a gateway replace an ordered certificate now. The current one is served until then.
 
-        Raises NotFound if the name has no certificate of its own, and Refused if that one was attached.
+        Raises NotFound if the name has no certificate of its own, and Refused if no gateway can renew it.
         """
         host = validation.checked_host(host)
         certificate, _ = await self.internal.setting(records.CERTIFICATES + host, HostCertificate)
@@ -213,6 +220,9 @@ class CertificateCalls(ClientCalls):
             raise NotConfigured(f"no certificate is stored for {host}")
         if not certificate.directory:
             raise Refused(f"the certificate for {host} was attached; replace it with `dws cert attach`")
+        config, offer = await self.internal.config(), offer_of(await self.status())
+        if offer and (problem := obstacle(config, host, choice_of(config, host), offer)):
+            raise Refused(f"the certificate for {host} cannot be renewed, because {problem[0]}; {problem[1]}")
         entry = AuditEntry(time.time(), by, "cert renew", host)
         requested = replace(certificate, renewal_requested_at=entry.at)
         await update_certificate(self, certificate, requested, entry)
@@ -246,7 +256,7 @@ async def uncertified_hosts(client: CertificateCalls, hosts: Sequence[str]) -> l
     """
     if (offer := offer_of(await client.status())) is None:
         return []  # Any HTTPS is that of a reverse proxy.
-    config, infos = await client._certificate_states()
+    config, infos = await client._certificate_states(offer)
     if pages := {records.page_of(it) for host in hosts if (it := certificate_for(config.certificates, host))}:
         newest_at = max((it.record.modified for it in await client.stat(pages) if it), default=0.0)
         if (left_s := newest_at + _LOADING_S - time.time()) > 0:

@@ -51,7 +51,7 @@ from dws.tenancy.proxies import host_ids
 from dws.tenancy.proxy_domains import check_names_free, check_no_upstream
 from dws.tenancy.records import ENABLED, ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
-from dws.tenancy.records.domains import RULE_PARTS, Rule
+from dws.tenancy.records.domains import AUTO, RULE_PARTS, Rule
 from dws.tenancy.redirects import redirects_by_folder
 from dws.tenancy.space import space_document, space_of
 
@@ -483,6 +483,8 @@ class ConfigCalls(ClientCalls):
         listings: bool = False,
     ) -> Domain:  # fmt: skip
         """Return the result of `_planned_domain` with further settings, which an existing one must have."""
+        if version is None:
+            check_same_certificate(planned, certificate)
         domain = replace(
             planned, aliases=(*planned.aliases, *aliases), listings=listings or planned.listings,
             certificate=certificate or planned.certificate,
@@ -584,8 +586,8 @@ class ConfigCalls(ClientCalls):
             aliases: All further host names that answer as `host` does, each with its own certificate.
             listings: Show the entries of a folder that has no index page.
             rules: All of the domain's rules, in order.
-            certificate: "acme", "internal" for the cluster's own authority, "off" for plain HTTP, or "" for
-                the default. Raises Refused if the running gateways could never serve the domain in that way.
+            certificate: "acme", "internal" for the cluster's own authority, "off" for plain HTTP, or "auto"
+                for the default. Raises Refused if the running gateways could never serve it.
         """
         given: dict[str, Any] = {
             "aliases": aliases, "listings": listings, "rules": rules, "certificate": certificate,
@@ -709,6 +711,13 @@ async def check_root_proxy(client: ClientCalls, config: ClusterConfig, host: str
     """Raise Refused if a domain cannot get a folder yet, because it has a proxy at its root."""
     if any(not it.path for it in config.proxies.get(host, ())):
         check_gateways_serve(await client.status(), "a site in front of a proxy")
+
+
+def check_same_certificate(existing: Domain, given: str) -> None:
+    """Raise Refused if a command that only adds domains names another certificate for an existing one."""
+    if given and (source := validation.checked_source(given)) != existing.certificate:
+        command = f"dws domain set {shell_word(existing.host)} --certificate {source or AUTO}"
+        raise Refused(f"the domain {existing.host} exists with another certificate; first run `{command}`")
 
 
 def check_unreserved(host: str, status: ClusterStatus) -> None:

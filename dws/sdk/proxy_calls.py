@@ -13,7 +13,7 @@ from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
 from dws.routing.domains import checked_domain
 from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
-from dws.sdk.config_calls import check_unreserved
+from dws.sdk.config_calls import check_same_certificate, check_unreserved
 from dws.sdk.password_review import follow_domain
 from dws.sdk.publication import proxy_removal_hazards, root_proxy_hazards
 from dws.sdk.site_calls import SiteCalls
@@ -109,8 +109,8 @@ class ProxyCalls(SiteCalls):
             tls_name=tls_name, health_body=health_body,
         )  # fmt: skip
         proxy = await self._checked(await self._with_request_headers(proxy, request_headers or {}))
-        if (known := stored.config.domains.get(host)) and certificate not in ("", known.certificate):
-            raise Refused(f"the domain {host} exists with another certificate; use `dws domain set`")
+        if known := stored.config.domains.get(host):
+            check_same_certificate(known, certificate)
         if existing := stored.find(host, path):
             same = replace(
                 proxy, created_at=existing.created_at, changed_at=existing.changed_at,

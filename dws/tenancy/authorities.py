@@ -15,7 +15,6 @@ _PRIVATE_ENDINGS: Final = frozenset({
     "arpa", "corp", "example", "home", "internal", "intranet", "invalid", "lan", "local", "localdomain",
     "localhost", "private", "test",
 })  # fmt: skip
-_USE_INTERNAL: Final = "choose `internal` as the domain's certificate"
 
 
 def is_private_name(host: str) -> bool:
@@ -30,6 +29,12 @@ def source_of(host: str, chosen: str, offer: HttpsOffer) -> str:
     return chosen or (INTERNAL if is_private_name(host) and not offer.has_other_authority else ACME)
 
 
+def choice_of(config: ClusterConfig, host: str) -> str:
+    """Return the `certificate` of the domain or the preview domain to which a host name belongs, or ""."""
+    domain = config.domain_of(host)
+    return domain.certificate if domain and (host in config.domains_by_name or domain.is_for_previews) else ""
+
+
 def obstacle(config: ClusterConfig, host: str, chosen: str, offer: HttpsOffer) -> tuple[str, str] | None:
     """Return the reason and the remedy if a gateway with this offer will not serve a name as it is chosen."""
     source, is_wildcard = source_of(host, chosen, offer), host.startswith("*.")
@@ -42,21 +47,24 @@ def obstacle(config: ClusterConfig, host: str, chosen: str, offer: HttpsOffer) -
     if source == INTERNAL:
         # Clients that trust the operator's own certificate may not trust the cluster's root.
         is_served = offer.has_files and not chosen and host not in config.certificates
-        return ("the gateway's `tls_cert` serves it", _USE_INTERNAL) if is_served else None
+        return ("the gateway's `tls_cert` serves it", use_internal(config, host)) if is_served else None
     if not offer.orders:
-        remedy = f"run `dws setup --acme EMAIL` or `dws cert attach`, or {_USE_INTERNAL}"
-        return "no gateway orders certificates", remedy
-    if is_private_name(host) and not offer.has_other_authority:
-        return "Let's Encrypt does not certify private names", f"set `acme_directory`, or {_USE_INTERNAL}"
-    if is_wildcard and not config.dns_provider_of(host):
-        return "a wildcard needs a DNS provider", wildcard_remedy(host)
-    return None
+        reason, remedy = "no gateway orders certificates", "run `dws setup --acme EMAIL` or `dws cert attach`"
+    elif is_private_name(host) and not offer.has_other_authority:
+        reason, remedy = "Let's Encrypt does not certify private names", "set `acme_directory`"
+    elif is_wildcard and not config.dns_provider_of(host):
+        reason = "a wildcard needs a DNS provider"
+        remedy = f"run `dws cert dns add {host[2:]} PROVIDER` or `dws cert attach {shell_word(host)} CHAIN`"
+    else:
+        return None
+    return reason, f"{remedy}, or {use_internal(config, host)}"
 
 
-def wildcard_remedy(host: str) -> str:
-    """Return the ways in which a wildcard can get a certificate."""
-    commands = f"`dws cert dns add {host[2:]} PROVIDER` or `dws cert attach {shell_word(host)} CHAIN KEY`"
-    return f"first run {commands}, or {_USE_INTERNAL}"
+def use_internal(config: ClusterConfig, host: str) -> str:
+    """Return how to give a host name a certificate from the cluster's own authority."""
+    if domain := config.domains_by_name.get(host):
+        return f"run `dws domain set {shell_word(domain.host)} --certificate internal`"
+    return "add the domain with `--certificate internal`"
 
 
 def offer_of(status: ClusterStatus) -> HttpsOffer | None:
@@ -79,10 +87,9 @@ def check_certifiable(config: ClusterConfig, domain: Domain, status: ClusterStat
             if chosen in (ACME, INTERNAL) and any(not it.is_down for it in status.front_ends):
                 problem = "no gateway serves HTTPS", "turn on the setting `acme` or `https`"
         # Otherwise the operator attaches a certificate later, or each preview gets its own.
-        elif chosen or (offer.orders and not offer.has_files):
-            problem = obstacle(config, host, chosen, offer)
-            if domain.is_for_previews and not obstacle(config, f"preview{host[1:]}", chosen, offer):
-                problem = None
+        elif chosen or not (offer.has_files or (source_of(host, "", offer) == ACME and not offer.orders)):
+            is_ordered_singly = domain.is_for_previews and source_of(host, chosen, offer) == ACME
+            problem = obstacle(config, host.replace("*", "a") if is_ordered_singly else host, chosen, offer)
         if problem:
             what = "be served over plain HTTP" if chosen == OFF else "get a certificate"
             raise Refused(f"{host} cannot {what}, because {problem[0]}; {problem[1]}")

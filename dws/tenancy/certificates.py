@@ -11,7 +11,7 @@ from dws.primitives.printable import shell_word
 from dws.protocol.limits import CERTIFICATE_WARNING_S
 from dws.protocol.messages import HttpsOffer
 from dws.protocol.public_names import is_local_name
-from dws.tenancy.authorities import is_private_name, obstacle, wildcard_remedy
+from dws.tenancy.authorities import choice_of, is_private_name, obstacle, source_of, use_internal
 from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, DNS_NOT_UPDATED, DNS_REFUSED, Order
 from dws.tenancy.records import HostCertificate
@@ -37,7 +37,7 @@ _REMEDIES: Final = {
 
 class CertificateState(StrEnum):
     NONE = "none"
-    """There is no certificate, and no gateway has tried to order one."""
+    """There is no certificate from the wanted authority, and no gateway has tried to order one."""
     OFF = "off"
     """The domain is served over plain HTTP."""
     PENDING = "pending"
@@ -93,11 +93,12 @@ def usable_certificates(config: ClusterConfig, public_key: str) -> dict[str, Hos
 
 def certificate_infos(
     config: ClusterConfig, orders: Mapping[str, Order], public_key: str, now: float,
-    hosts: Iterable[str] | None = None,
+    hosts: Iterable[str] | None = None, offer: HttpsOffer | None = None,
 ) -> list[CertificateInfo]:  # fmt: skip
     """Return the state of `hosts`, or of every domain and every other name with a certificate or an order.
 
-    A preview domain needs no certificate of its own, so it is listed only if it has one or an order.
+    A preview domain needs no certificate of its own, so it is listed only if it has one or an order. Without
+    the gateways' `offer`, they are assumed to order certificates.
     """
     usable = usable_certificates(config, public_key)
     others = (host for host, order in orders.items() if order.account and not order.for_domain)
@@ -105,20 +106,12 @@ def certificate_infos(
     known = {*config.domains_by_name, *config.certificates, *others} - {CONSOLE_DOMAIN}
     for host in sorted(known if hosts is None else hosts):
         order, domain = orders.get(host, Order(host)).redated(now), config.domains_by_name.get(host)
-        chosen, certificate = domain.certificate if domain else "", certificate_for(usable, host)
-        is_public = chosen == ACME or not (chosen or is_private_name(host))
-        if chosen == OFF:
-            infos.append(CertificateInfo(host, CertificateState.OFF))
-        elif certificate is None:
-            if host in config.certificates or order.account or not (domain and domain.is_for_previews):
-                infos.append(_without_certificate(config, order, is_public))
-        elif is_public if certificate.is_internal else chosen == INTERNAL and certificate.directory:
-            # The certificate of the former authority is served until the chosen one has issued its own.
-            pending = CertificateInfo(host, CertificateState.PENDING, certificate)
-            infos.append(_failed(config, order, certificate, now) if order.error and is_public else pending)
-        # The names below localhost are left behind when a cluster gets its real `hostname`.
-        elif domain or not (certificate.is_internal and is_local_name(host)) or now < certificate.renew_at:
-            infos.append(_with_certificate(config, certificate, order, now))
+        if (certificate := certificate_for(usable, host)) is None:
+            if domain and domain.is_for_previews and not (host in config.certificates or order.account):
+                continue
+        elif certificate.is_internal and not domain and is_local_name(host) and now >= certificate.renew_at:
+            continue  # The names below localhost are left behind when a cluster gets its real `hostname`.
+        infos.append(_info(config, order, certificate, offer, now))
     return infos
 
 
@@ -128,19 +121,42 @@ def uncertified(
     """Return those of `hosts` at which HTTPS does not work. The state is PENDING if a wait will help."""
     known, found = {it.host: it for it in infos}, []
     for host in sorted(set(hosts)):
-        domain = config.domain_of(host)
-        chosen = domain.certificate if domain else ""
         # A preview is listed only once its order has begun, and never if a wildcard covers it.
-        info = known.get(host) or known.get(wildcard_for(host), CertificateInfo(host, CertificateState.NONE))
-        if info.state in (CertificateState.NONE, CertificateState.PENDING):
-            if (problem := obstacle(config, host, chosen, offer)) and offer.has_files:
-                continue  # The gateway's own files may cover the name.
-            reason, remedy = problem or ("", "")
-            state = CertificateState.NONE if problem else CertificateState.PENDING
-            info = replace(info, state=state, reason=reason, remedy=remedy)
-        if info.state not in (CertificateState.OFF, CertificateState.VALID, CertificateState.EXPIRING):
+        info = known.get(host) or known.get(wildcard_for(host)) or _info(config, Order(host), None, offer, 0)
+        if info.state is CertificateState.NONE and not info.cause:
+            found.append(replace(info, state=CertificateState.PENDING))
+        elif info.state is CertificateState.NONE and offer.has_files:
+            continue  # The gateway's own files may cover the name.
+        elif info.state not in (CertificateState.OFF, CertificateState.VALID, CertificateState.EXPIRING):
             found.append(info)
     return found
+
+
+def _info(
+    config: ClusterConfig, order: Order, certificate: HostCertificate | None, offer: HttpsOffer | None,
+    now: float,
+) -> CertificateInfo:  # fmt: skip
+    host, chosen = order.host, choice_of(config, order.host)
+    if chosen == OFF:
+        return CertificateInfo(host, CertificateState.OFF)
+    offer = offer or HttpsOffer(orders=True, has_other_authority=chosen == ACME)
+    is_internal = source_of(host, chosen, offer) == INTERNAL
+    info = CertificateInfo(host, CertificateState.NONE, certificate)
+    if problem := obstacle(config, host, chosen, offer):
+        cause = "wildcard" if host.startswith("*.") else "noAuthority"
+        info = CertificateInfo(host, CertificateState.NONE, certificate, cause, *problem)
+    if certificate is None:
+        return _without_certificate(config, order, info, is_internal)
+    # A certificate of the other kind is served until the wanted one has been issued.
+    is_replaced = certificate.directory and certificate.is_internal != is_internal
+    if is_replaced and (chosen or not is_internal) and now < certificate.overdue_at:
+        if order.error and not (is_internal or problem):
+            return replace(_failed(config, order, certificate, now), state=CertificateState.FAILED)
+        return info if problem else replace(info, state=CertificateState.PENDING)
+    if problem and certificate.directory and certificate.host == host:
+        state = CertificateState.VALID if now < certificate.overdue_at else _troubled_state(certificate, now)
+        return replace(info, state=state, reason=f"it cannot be renewed, because {info.reason}")
+    return _with_certificate(config, certificate, order, now)
 
 
 def _with_certificate(
@@ -156,8 +172,8 @@ def _with_certificate(
     elif order.error and now >= due_at:
         return _failed(config, order, certificate, now)
     elif now >= certificate.overdue_at:
-        step = "check that the cluster accepts writes" if certificate.is_internal else _ordering_step(host)
-        remedy = f"{step}, or if the name is no longer used: dws cert rm {shell_word(host)}"
+        step = "check that the cluster accepts writes, and has a gateway with --acme"
+        remedy = f"{step}; if the name is no longer used: dws cert rm {shell_word(host)}"
         return CertificateInfo(host, state, certificate, "notRenewed", "no gateway has renewed it", remedy)
     elif certificate.other_directory and not certificate.is_internal:
         reason = f"it is from {certificate.directory}, but a gateway uses {certificate.other_directory}"
@@ -166,20 +182,19 @@ def _with_certificate(
     return CertificateInfo(host, CertificateState.VALID, certificate)
 
 
-def _ordering_step(host: str) -> str:
-    return "start a gateway with --acme" + " and add a DNS provider" * host.startswith("*.")
-
-
 def _troubled_state(certificate: HostCertificate | None, now: float) -> CertificateState:
     if certificate is None:
         return CertificateState.FAILED
     return CertificateState.EXPIRED if now >= certificate.not_after else CertificateState.EXPIRING
 
 
-def _without_certificate(config: ClusterConfig, order: Order, is_public: bool) -> CertificateInfo:
-    if order.error:
+def _without_certificate(
+    config: ClusterConfig, order: Order, idle: CertificateInfo, is_internal: bool
+) -> CertificateInfo:
+    """Return the state of a name without a certificate. `idle` is its state if nothing has been tried."""
+    if order.error and not is_internal:
         return _failed(config, order, None, 0.0)
-    if order.account:
+    if order.account and not idle.cause:
         return CertificateInfo(order.host, CertificateState.PENDING)
     if (unusable := certificate_for(config.certificates, order.host)) is not None:
         reason = "its private key was stored under another key file"
@@ -187,10 +202,7 @@ def _without_certificate(config: ClusterConfig, order: Order, is_public: bool) -
         if unusable.directory:
             remedy = "give the nodes that key file, or let a gateway with --acme order a new certificate"
         return CertificateInfo(order.host, CertificateState.FAILED, None, "otherKeyFile", reason, remedy)
-    if order.host.startswith("*.") and is_public and not config.dns_provider_of(order.host):
-        reason, remedy = "a wildcard needs a DNS provider", wildcard_remedy(order.host)
-        return CertificateInfo(order.host, CertificateState.NONE, None, "wildcard", reason, remedy)
-    return CertificateInfo(order.host, CertificateState.NONE)
+    return idle
 
 
 def _failed(
@@ -199,6 +211,8 @@ def _failed(
     remedy, name = _REMEDIES.get(order.error_kind, "correct the cause"), shell_word(order.host)
     if order.error_kind in _NOT_REACHED and config.dns_provider_of(order.host):
         remedy = "check that the provider's zone is the one that the authority sees in the DNS"
+    elif order.error_kind in _NOT_REACHED and is_private_name(order.host):
+        remedy = f"let the authority reach port 80 at {order.host}, or {use_internal(config, order.host)}"
     elif order.error_kind in _NOT_REACHED:
         remedy = f"point all A and AAAA records of {order.host} at gateways, and open port 80 to the internet"
     remedy += f"; then wait for the next attempt, or run `dws cert retry {name}`"

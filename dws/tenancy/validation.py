@@ -16,6 +16,7 @@ from dws.errors import BadName, BadRequest
 from dws.protocol.addresses import idna_name
 from dws.protocol.names import normalize_prefix, setting_error
 from dws.tenancy.records import ROOT, AccessKey, CorsRule
+from dws.tenancy.records.domains import AUTO, CERTIFICATE_SOURCES
 from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.upstreams import parse_upstream
 from patterns.address import bracketed, is_ipv6, plain_host
@@ -183,6 +184,14 @@ def _ascii_host(name: str) -> str:
         return idna_name(name).removesuffix(".")
     except UnicodeError as error:
         raise BadName(f"invalid host name {name[:80]!r}: {error}") from None
+
+
+def checked_source(text: str) -> str:
+    """Return the stored form of a domain's `certificate`, in which the default, `auto`, is ""."""
+    if (source := text.strip().lower()) not in ("", AUTO, *CERTIFICATE_SOURCES):
+        choices = f"{', '.join(CERTIFICATE_SOURCES)} or {AUTO}"
+        raise BadRequest(f"a domain's certificate must be one of {choices}, got {text[:80]!r}")
+    return "" if source == AUTO else source
 
 
 def check_hsts(hsts_s: object) -> None:

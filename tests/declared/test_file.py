@@ -32,7 +32,7 @@ def planned(data: bytes, **env):
         ('[buckets.b]\ncors = [{ origins = ["*"] }]', "cors[1]: the key `methods` is missing"),
         ('[buckets.b]\ncors = [{ origins = ["https://a.test/"], methods = ["GET"] }]', "no path"),
         ('[domains.shop.example.org]\nsite = "/a"', 'write [domains."shop.example.org"]'),
-        (DOMAIN + 'certificate = "own"', "certificate must be one of acme, internal, off"),
+        (DOMAIN + 'certificate = "own"', "certificate: a domain's certificate must be one of acme"),
         (DOMAIN + 'aliases = "b.test"', "aliases: expected `array`, got `str`; write a list"),
         (DOMAIN + 'site = "/a"\nredirect_to = "https://b.test"', 'line 2: domains."a.test": a domain'),
         (DOMAIN + 'site = ""', "line 3"),

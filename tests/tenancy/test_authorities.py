@@ -50,7 +50,7 @@ def test_private_names_are_internal_unless_another_authority_is_set(host, is_pri
         ("*.old.org", "", LETS_ENCRYPT, ""),
         ("*.own.org", "", LETS_ENCRYPT, ""),
         ("a.own.org", "internal", LETS_ENCRYPT, "dws cert rm"),
-        ("*.internal", "", LETS_ENCRYPT, "top-level domain"),
+        ("*.internal", "", HTTPS, "top-level domain"),
         ("a.internal", "acme", LETS_ENCRYPT, "does not certify private names"),
         ("a.internal", "acme", COMPANY, ""),
         ("a.example.org", "acme", HTTPS, "no gateway orders"),

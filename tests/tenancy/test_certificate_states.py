@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.protocol.extras import pack_extra
-from dws.protocol.messages import Record
+from dws.protocol.messages import HttpsOffer, Record
 from dws.tenancy.certificates import CertificateInfo, certificate_for, certificate_infos
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import Order
@@ -20,12 +20,14 @@ BEGUN = Order(HOST, "account", for_domain=True)
 FAILED = replace(BEGUN, error_kind="dns", error="no record", retry_at=5, blocked_until=7)
 
 
-def infos(settings: list[Setting], order: Order | None = None, day: float = 0) -> list[CertificateInfo]:
+def infos(
+    settings: list[Setting], order: Order | None = None, day: float = 0, offer: HttpsOffer | None = None
+) -> list[CertificateInfo]:
     config = ClusterConfig(
         Record(page_of(it), 1, b"", 0, b"", b"", "", 0.0, 0, packed_extra=pack_extra(extra_of(it)))
         for it in settings
     )
-    return certificate_infos(config, {HOST: order} if order else {}, "key", day * DAY_S)
+    return certificate_infos(config, {HOST: order} if order else {}, "key", day * DAY_S, offer=offer)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +89,7 @@ def test_certificate_lookup_prefers_attached_then_wildcard_then_acme(
         ("internal", "https://ca", FAILED, "pending"),
         ("internal", "internal", None, "valid"),
         ("", "internal", BEGUN, "pending"),
-        ("acme", "internal", FAILED, "expiring"),
+        ("acme", "internal", FAILED, "failed"),
         ("off", "https://ca", FAILED, "off"),
     ],
 )
@@ -113,3 +115,21 @@ def test_an_unused_internal_certificate_of_localhost_raises_no_alarm() -> None:
 def test_an_old_failure_of_a_name_does_not_count_against_the_wildcard_that_covers_it() -> None:
     found = infos([DOMAIN, replace(WILDCARD, directory="https://ca")], FAILED, day=61)
     assert [it.state for it in found] == ["valid", "valid"]
+
+
+@pytest.mark.parametrize(
+    ("host", "directory", "offer", "day", "state", "reason"),
+    [
+        (HOST, None, HttpsOffer(), 0, "none", "no gateway orders"),
+        (HOST, "internal", HttpsOffer(), 0, "none", "no gateway orders"),
+        (HOST, "https://ca", HttpsOffer(), 0, "valid", "cannot be renewed"),
+        ("*.example.org", "https://ca", HttpsOffer(orders=True), 0, "valid", "needs a DNS provider"),
+        ("*.example.org", "https://ca", HttpsOffer(orders=True), 75, "expiring", "needs a DNS provider"),
+        ("*.lan", None, HttpsOffer(), 0, "none", "top-level domain"),
+        ("a.lan", "internal", HttpsOffer(orders=True, has_other_authority=True), 0, "pending", ""),
+    ],
+)
+def test_state_says_what_keeps_the_gateways_from_ordering(host, directory, offer, day, state, reason) -> None:
+    certificates = [replace(ORDERED, host=host, directory=directory)] if directory else []
+    [info] = infos([replace(DOMAIN, host=host), *certificates], day=day, offer=offer)
+    assert info.state == state and reason in info.reason

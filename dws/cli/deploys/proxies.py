@@ -126,7 +126,7 @@ Examples:
 )
 @click.argument("name")
 @click.argument("upstreams", metavar="UPSTREAM...", nargs=-1, required=True)
-@certificate_option()
+@certificate_option
 @prompts.allow_public_option
 @_options
 def add(

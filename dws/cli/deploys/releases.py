@@ -95,7 +95,7 @@ Examples:
     help="Serve the site on this host name. A new top-level folder becomes a private bucket. Requires an"
     " admin key. Repeatable.",
 )  # fmt: skip
-@certificate_option()
+@certificate_option
 @click.option(
     "--keep", metavar="N", type=click.IntRange(1, KEEP_MAX),
     help="Number of releases to keep, including the active one.  [default: unchanged; initially 10]",

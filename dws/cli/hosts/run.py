@@ -254,8 +254,11 @@ def _gateway_urls(url: str, values: Values) -> dict[str, str]:
     """Return the URLs of the gateway that has announced `url`, or a hint for an API that has none."""
     own, scheme, hostname = Address.parse(url), url.partition(":")[0], values["hostname"]
     urls = {GATEWAY: url} | {api: f"add --hostname or --{api}-port to reach it" for api in (S3, CONSOLE)}
-    if hostname and (hostname != LOCALHOST or (own.host, scheme) == (LOOPBACK, "http")):
+    # The cluster's own authority certifies the names below localhost, but not the name of the machine.
+    is_signed = scheme == "https" and not (values["tls_cert"] or values["acme_directory"])
+    if hostname and (hostname != LOCALHOST or is_signed or (own.host, scheme) == (LOOPBACK, "http")):
         names = public_names(hostname, values["s3_hosts"], values["console_hosts"])
-        urls = names.urls(own.port, scheme == "https") | ({GATEWAY: url} if hostname == LOCALHOST else {})
+        keeps_url = hostname == LOCALHOST and not is_signed
+        urls = names.urls(own.port, scheme == "https") | ({GATEWAY: url} if keeps_url else {})
     ports = {api: values[f"{api}_port"] for api in (S3, CONSOLE)}
     return urls | {api: Address(own.host, port).url(scheme) for api, port in ports.items() if port > 0}

@@ -1,9 +1,9 @@
 """The `dws cert` commands, which show and manage the TLS certificates that the gateways share."""
 
+import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
 
 import click
 
@@ -14,26 +14,20 @@ from dws.cli.tenancy.credential_files import credential_text
 from dws.primitives.pasted import unquoted
 from dws.tenancy.certificates import CertificateInfo, certificate_document
 from dws.tenancy.records import view_of
-from dws.tenancy.records.domains import CERTIFICATE_SOURCES
+from dws.tenancy.records.domains import AUTO, CERTIFICATE_SOURCES
 
-#: The value of --certificate that returns a domain to the default.
-AUTO: Final = "auto"
-
-
-def certificate_option(*more_choices: str) -> Callable[[Any], Any]:
-    """Return the option --certificate of the commands that add or change a domain."""
-    return click.option(
-        "--certificate", type=click.Choice([*CERTIFICATE_SOURCES, *more_choices], case_sensitive=False),
-        help="Order the domain's certificate, sign it with the cluster's own authority, or serve plain HTTP."
-        "  [default: internal for private names, otherwise acme]",
-    )  # fmt: skip
+certificate_option = click.option(
+    "--certificate", type=click.Choice([AUTO, *CERTIFICATE_SOURCES], case_sensitive=False),
+    help="Order the domain's certificate, sign it with the cluster's own authority, or serve plain HTTP."
+    "  [default: auto, which is internal for private names]",
+)  # fmt: skip
 
 
 @click.group(
     epilog="""\b
 Examples:
   dws cert ls
-  dws cert root > dws-root.pem
+  dws cert root > dws-root.crt
   dws cert dns add example.org cloudflare auth_token
   dws cert attach '*.example.org' fullchain.pem privkey.pem
   dws cert retry shop.example.org
@@ -138,7 +132,7 @@ def retry(session: Session, /, host: str) -> None:
     output.say(f"a gateway now orders a certificate for {output.printable(host)}; see `dws cert ls`")
 
 
-@cert.command(epilog="\b\nExamples:\n  dws cert root > dws-root.pem\n")
+@cert.command(epilog="\b\nExamples:\n  dws cert root > dws-root.crt\n")
 @client_options
 @pass_session
 def root(session: Session, /) -> None:
@@ -151,7 +145,11 @@ def root(session: Session, /) -> None:
         output.data(client.root_certificate().rstrip())
 
 
-@cert.command(epilog="\b\nExamples:\n  dws cert bind KEY_ID\n  dws cert bind --remove\n")
+# click's own error for a surplus argument would repeat it, and it may be the MAC key.
+@cert.command(
+    epilog="\b\nExamples:\n  dws cert bind KEY_ID\n  dws cert bind --remove\n",
+    context_settings={"allow_extra_args": True},
+)
 @click.argument("key_id", required=False)
 @click.option("--remove", is_flag=True, help="Delete the stored key.")
 @client_options
@@ -161,6 +159,8 @@ def bind(session: Session, /, key_id: str | None, remove: bool) -> None:
 
     The MAC key is asked for, or is read from standard input.
     """
+    if click.get_current_context().args:
+        raise click.UsageError("pass only the key id; the MAC key is asked for, or read from standard input")
     if bool(key_id) == remove:
         raise click.UsageError("pass either a key id or --remove")
     secrets = _read_secrets(["MAC key"] if key_id else [])
@@ -231,18 +231,21 @@ def remove_provider(session: Session, /, domain: str) -> None:
     """Delete a DNS provider. Its names return to HTTP-01, and its wildcards are no longer renewed."""
     with session.client() as client:
         client.remove_dns_provider(domain)
-    output.say(f"removed the DNS provider of {output.printable(domain)}")
+        output.say(f"removed the DNS provider of {output.printable(domain)}")
+        explain_certificates(it for it in client.certificates() if it.cause == "wildcard")
 
 
 def _read_secrets(names: list[str]) -> dict[str, str]:
     """Ask for each value, or read them from standard input, one on each line."""
     if not names or prompts.has_terminal():
-        return {it: unquoted(click.prompt(output.printable(it), hide_input=True, err=True)) for it in names}
-    lines = list(filter(None, map(unquoted, credential_text(sys.stdin.buffer, "standard input").split("\n"))))
+        lines = [click.prompt(output.printable(it), hide_input=True, err=True) for it in names]
+    else:
+        lines = list(filter(str.strip, credential_text(sys.stdin.buffer, "standard input").split("\n")))
     if len(lines) != len(names):
         counts = f"{output.counted(len(lines), 'line')} for {output.counted(len(names), 'secret')}"
         raise click.UsageError(f"standard input has {counts}; give one value on each line")
-    return dict(zip(names, lines, strict=True))
+    # In BIND's key file, a semicolon follows the closing quote.
+    return {name: unquoted(re.sub(r'";\s*$', '"', line)) for name, line in zip(names, lines, strict=True)}
 
 
 def explain_certificates(infos: Iterable[CertificateInfo]) -> None:

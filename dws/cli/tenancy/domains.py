@@ -7,7 +7,7 @@ import click
 
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
-from dws.cli.tenancy.certificates import AUTO, certificate_option, explain_certificates
+from dws.cli.tenancy.certificates import certificate_option, explain_certificates
 from dws.cli.times import keep_seconds
 from dws.primitives.plurals import counted
 from dws.primitives.units import is_off
@@ -58,7 +58,7 @@ Examples:
 @click.option("--previews", is_flag=True, help="Give each preview its own name under the wildcard HOST.")
 @_alias_option
 @click.option("--listings", is_flag=True, help=_LISTINGS_HELP)
-@certificate_option()
+@certificate_option
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @prompts.yes_option
@@ -142,7 +142,7 @@ Examples:
 @_alias_option
 @click.option("--remove-alias", metavar="HOST", multiple=True, help="Remove an alias. Repeatable.")
 @click.option("--listings/--no-listings", default=None, help=_LISTINGS_HELP)
-@certificate_option(AUTO)
+@certificate_option
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @prompts.allow_losses_option
@@ -154,8 +154,6 @@ def set_(
     """Change a domain's folder or settings. It keeps its rules, proxies and passwords."""
     if to is None and hsts is None and listings is None and not (aliases or remove_alias or certificate):
         raise click.UsageError("nothing to change: pass --to, --alias, --listings, --certificate or --hsts")
-    if certificate:
-        accepted["certificate"] = "" if certificate == AUTO else certificate
     with session.client() as client:
         if aliases or remove_alias:
             known = [name for it in client.domains() if it.host == checked_host(host) for name in it.aliases]
@@ -163,7 +161,9 @@ def set_(
                 raise click.UsageError(f"{host} has no alias {min(unknown)}; see `dws domain ls`")
             accepted["aliases"] = [*(it for it in known if it not in removed), *aliases]
         change = prompts.asking(client.set_domain, may_ask=not session.json)
-        changed = change(host, to=to or "", hsts_s=hsts, listings=listings, **accepted)
+        changed = change(
+            host, to=to or "", hsts_s=hsts, listings=listings, certificate=certificate, **accepted
+        )
     if session.json:
         output.emit_json(view_of(changed))
     if to or aliases or remove_alias or listings is not None:

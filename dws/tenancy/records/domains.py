@@ -26,6 +26,7 @@ RULE_PARTS: Final = f"{CONFIG_PREFIX}domain-rules/"
 _GUARD_MARKS: Final = f"{CONFIG_PREFIX}domain-guards/"
 #: Where a domain's certificates can come from. OFF stands for plain HTTP.
 ACME, INTERNAL, OFF = CERTIFICATE_SOURCES = ("acme", "internal", "off")
+AUTO: Final = "auto"
 ALIASES_MAX: Final = 32
 RULES_MAX_BYTES: Final = 64 * KIB
 #: The metadata entry by which a writer shows that it removes a domain's rules or aliases on purpose.

@@ -29,11 +29,9 @@ def host(tmp_path_factory):
         cluster.tls, cluster.plain = ("127.0.0.1", Address.parse(cluster.gateway).port), ("127.0.0.1", port)
         until(lambda: cluster.admin.status().front_ends, "the gateway's heartbeat")
         cluster.admin.put(PAGES)
-        assert "add a domain with --certificate" in cluster.command("cert", "root", check=False).stderr
         cluster.admin.add_domain("shop.internal", to="/shop")
         cluster.root = directory / "root.pem"
-        pem = until(lambda: cluster.command("cert", "root", check=False).stdout, "the root")
-        cluster.root.write_text(pem)
+        cluster.root.write_text(cluster.command("cert", "root").stdout)
         yield cluster
         assert "Traceback" not in cluster.output
 

@@ -4,6 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from dws.tenancy.orders import TXT_RECORDS
 from patterns.address import Address
 from tests.support.acme_server import CHALLENGE, NEW_ORDER
 from tests.support.bind import Bind, needs_bind
@@ -36,7 +37,7 @@ def pebble(tmp_path, stack, bind):
 
 def add_provider(cluster, bind, secret=""):
     options = f"server={bind.address}", "key_name=dws", "secret", "--name-server", bind.address
-    line = f"{secret or bind.options['secret']}\r\n"
+    line = f'"{secret or bind.options["secret"]}";\r\n'
     cluster.command("cert", "dns", "add", "Example.org", "rfc2136", *options, input=line)
 
 
@@ -106,7 +107,11 @@ def test_a_wrong_secret_is_explained_and_a_killed_gateway_leaves_no_record(site,
     gateway = site.gateway(2, *flags)
     assert secure_visit(gateway, "a.apps.example.org", pebble.root).status == 200
     until(lambda: not bind.txt(RECORD), "the removal of the TXT record")
+    until(lambda: not list(site.client.list(TXT_RECORDS)), "the removal of the record's page")
     assert pebble.count(NEW_ORDER) == 1
+
+    assert f"{WILDCARD}: it cannot be renewed" in site.dws("cert", "dns", "rm", "example.org").stderr
+    assert "needs a DNS provider" in site.dws("cert", "renew", WILDCARD).stderr
 
 
 def test_an_authority_that_demands_account_binding_certifies_an_address(site, tmp_path, stack):
