@@ -48,7 +48,8 @@ def test_three_gateways_share_one_order(authority, site: Site) -> None:
         with pytest.raises(ssl.SSLError, match="UNRECOGNIZED_NAME"):
             visit(address, "nobody.example.org", root=authority.root)
         assert visit((address[0], authority.http_port), "nobody.example.org").status == 503
-    site.client.add_domain("*.wild.example.org", to="/blog")
+    until(lambda: site.client.status().front_ends, "a gateway's heartbeat")
+    assert "needs a DNS provider" in site.dws("domain", "add", "*.wild.example.org", "--to", "/blog").stderr
     assert authority.requests == []
 
     began = time.monotonic()
