@@ -139,7 +139,8 @@ def _info(
     host, chosen = order.host, choice_of(config, order.host)
     if chosen == OFF:
         return CertificateInfo(host, CertificateState.OFF)
-    offer = offer or HttpsOffer(orders=True, has_other_authority=chosen == ACME)
+    # An order for a private name shows that a gateway has an authority for it.
+    offer = offer or HttpsOffer(orders=True, has_other_authority=chosen == ACME or bool(order.account))
     is_internal = source_of(host, chosen, offer) == INTERNAL
     info = CertificateInfo(host, CertificateState.NONE, certificate)
     if problem := obstacle(config, host, chosen, offer):

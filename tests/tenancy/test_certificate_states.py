@@ -27,7 +27,7 @@ def infos(
         Record(page_of(it), 1, b"", 0, b"", b"", "", 0.0, 0, packed_extra=pack_extra(extra_of(it)))
         for it in settings
     )
-    return certificate_infos(config, {HOST: order} if order else {}, "key", day * DAY_S, offer=offer)
+    return certificate_infos(config, {order.host: order} if order else {}, "key", day * DAY_S, offer=offer)
 
 
 @pytest.mark.parametrize(
@@ -133,3 +133,9 @@ def test_state_says_what_keeps_the_gateways_from_ordering(host, directory, offer
     certificates = [replace(ORDERED, host=host, directory=directory)] if directory else []
     [info] = infos([replace(DOMAIN, host=host), *certificates], day=day, offer=offer)
     assert info.state == state and reason in info.reason
+
+
+def test_the_failed_order_of_a_private_name_is_reported_without_the_gateways_offer() -> None:
+    [info] = infos([replace(DOMAIN, host="wiki.lan")], replace(FAILED, host="wiki.lan"))
+    assert (info.state, info.reason) == ("failed", "no record")
+    assert "--certificate internal" in info.remedy
