@@ -183,7 +183,8 @@ def _ascii_host(name: str) -> str:
     try:
         return idna_name(name).removesuffix(".")
     except UnicodeError as error:
-        raise BadName(f"invalid host name {name[:80]!r}: {error}") from None
+        rule = "use letters, digits and hyphens, with dots between the labels"
+        raise BadName(f"invalid host name {name[:80]!r}: {error}; {rule}") from None
 
 
 def checked_source(text: str) -> str:
