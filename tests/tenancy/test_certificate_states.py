@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from dws.doctor.alerts.watching.tracker import Tracker
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import HttpsOffer, Record
@@ -139,3 +140,12 @@ def test_the_failed_order_of_a_private_name_is_reported_without_the_gateways_off
     [info] = infos([replace(DOMAIN, host="wiki.lan")], replace(FAILED, host="wiki.lan"))
     assert (info.state, info.reason) == ("failed", "no record")
     assert "--certificate internal" in info.remedy
+
+
+@pytest.mark.parametrize("kind", ["dnsProvider", "dnsNotUpdated", "externalAccountRequired"])
+@pytest.mark.parametrize("certificates", [[], [ORDERED]])
+def test_a_failed_order_or_renewal_becomes_an_alert_with_its_cause(kind, certificates) -> None:
+    found = infos([DOMAIN, *certificates], replace(FAILED, error_kind=kind, error="the cause"), day=61)
+    (tracker := Tracker(lasting_s=0)).observe(list(certificate_findings(found)), set(), 0.0, 0.0)
+    [alert] = tracker.situation.alerts
+    assert "the cause" in alert.text and "correct the cause" not in alert.next
