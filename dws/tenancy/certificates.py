@@ -139,8 +139,10 @@ def _info(
     host, chosen = order.host, choice_of(config, order.host)
     if chosen == OFF:
         return CertificateInfo(host, CertificateState.OFF)
-    # An order for a private name shows that a gateway has an authority for it.
-    offer = offer or HttpsOffer(orders=True, has_other_authority=chosen == ACME or bool(order.account))
+    if offer is None:
+        # The gateways' settings are unknown here. A private name is ordered by ACME only if `acme_directory`
+        # is set, so assume that setting if the domain has chosen ACME or an order has been attempted.
+        offer = HttpsOffer(orders=True, has_other_authority=chosen == ACME or bool(order.account))
     is_internal = source_of(host, chosen, offer) == INTERNAL
     info = CertificateInfo(host, CertificateState.NONE, certificate)
     if problem := obstacle(config, host, chosen, offer):
