@@ -10,7 +10,7 @@ _ERROR_LINES: Final = 12
 
 
 def run(*command: str | Path, name: str = "") -> str:
-    """Return a command's output, or raise DwsError with the last lines of its error messages.
+    """Return a command's output, or raise DwsError with the last lines that it has printed.
 
     Args:
         name: What the error calls the command, if its arguments are long or may contain a password.
@@ -19,7 +19,9 @@ def run(*command: str | Path, name: str = "") -> str:
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
     )
     if done.returncode:
-        said = "\n  ".join((done.stderr.strip() or done.stdout.strip()).splitlines()[-_ERROR_LINES:])
+        # pip explains a conflict between versions on its standard output.
+        lines = [it for it in (*done.stdout.splitlines(), *done.stderr.splitlines()) if it.strip()]
+        said = "\n  ".join(lines[-_ERROR_LINES:])
         name = name or " ".join(map(str, command))
         raise DwsError(f"`{name}` exited with status {done.returncode}: {said}")
     return done.stdout.strip()

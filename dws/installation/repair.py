@@ -4,6 +4,7 @@ It rebuilds the environment if its Python is gone, and undoes an upgrade that wa
 """
 
 import argparse
+import json
 import os
 import subprocess
 import sys
@@ -16,8 +17,9 @@ from dws.errors import DwsError, Refused
 from dws.installation import units
 from dws.installation.building import new_environment
 from dws.installation.environments import REPAIR_SCRIPT, Environments
-from dws.installation.packages import site_packages
+from dws.installation.packages import installed, site_packages
 from dws.installation.sources import Source
+from dws.runtime.files.atomic_files import write_atomic
 
 _LOCK: Final = Path("/run/dws-upgrade.lock")
 _LOCK_WAIT_S: Final = 15.0
@@ -25,6 +27,8 @@ _LOCK_WAIT_S: Final = 15.0
 _FAILED: Final = Path("/run/dws-repair.failed")
 _RETRY_S: Final = 60.0
 _COMMAND: Final = units.PREFIX / REPAIR_SCRIPT
+#: The file in which an environment has the `left_out` of its build and of earlier ones.
+_LEFT_OUT: Final = "dws-left-out.json"
 
 
 def only_change(within_s: float = _LOCK_WAIT_S) -> AbstractContextManager[None]:
@@ -34,8 +38,9 @@ def only_change(within_s: float = _LOCK_WAIT_S) -> AbstractContextManager[None]:
 
 def put_into_use(environments: Environments, environment: Path, *, is_trial: bool = False) -> None:
     """Switch to an environment and to its unit files. The running services are not affected."""
+    previous = environments.current
     environments.switch(environment, is_trial=is_trial)
-    units.install_units(replaces=True)
+    units.install_units(previous)
 
 
 def has_its_python(environment: Path) -> bool:
@@ -63,15 +68,17 @@ def _repair(source: Source | None, is_unattended: bool) -> None:
     elif source:
         raise Refused("dws needs no repair; to install another version, use `dws upgrade`")
     environments.make_launcher(environments.current)
-    # The commands of an update by hand copy only the services.
+    # The manual's commands for separate nodes copy only the services.
     if not os.path.lexists(units.UNITS / units.REPAIR_TIMER):
-        units.install_units(replaces=False)
+        units.install_units()
         units.systemctl("start", "--no-block", units.REPAIR_TIMER)
     if has_changed:
         # A service that is starting waits for this program, and then finds the new environment.
         units.restart(units.services_in("active"), waits=False)
     elif not is_unattended:
         _say("dws needs no repair")
+    if has_changed or not is_unattended:
+        _name_left_out(environments.current)
     environments.prune()
 
 
@@ -82,11 +89,27 @@ def _rebuild(environments: Environments, source: Source | None, is_unattended: b
     environments.prune()
     try:
         with new_environment(environments, os.path.realpath(sys.executable), source, _say) as built:
+            if built.left_out:
+                left_out = _left_out(environments.current) | built.left_out
+                write_atomic(built.path / _LEFT_OUT, json.dumps(left_out))
             put_into_use(environments, built.path)
     except (DwsError, OSError):
         _FAILED.touch()
         raise
     _say("dws is repaired")
+
+
+def _left_out(environment: Path) -> dict[str, str]:
+    """Return the packages that repairs have left out, and that have not been installed since."""
+    recorded = json.loads(file.read_text()) if (file := environment / _LEFT_OUT).exists() else {}
+    present = installed(site_packages(environment))
+    return {name: text for name, text in recorded.items() if name not in present}
+
+
+def _name_left_out(environment: Path) -> None:
+    if texts := _left_out(environment).values():
+        heading = f"these added packages were left out; install them again with {units.PREFIX}/bin/pip:"
+        _say("\n  ".join([heading, *texts]))
 
 
 def _say(text: str) -> None:

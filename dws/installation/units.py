@@ -1,9 +1,11 @@
 """The systemd units of dws: installing their files, asking for their state, and restarting them."""
 
 import fcntl
+import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import combinations
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +15,8 @@ from dws.runtime.files.atomic_files import write_atomic
 
 #: The virtual environment that the systemd units start dws from.
 PREFIX: Final = Path("/opt/dws")
-SHIPPED: Final = PREFIX / "share/dws/systemd"
+_SHARED: Final = "share/dws/systemd"
+SHIPPED: Final = PREFIX / _SHARED
 UNITS: Final = Path("/etc/systemd/system")
 #: The service that runs all nodes of a host.
 HOST: Final = "dws"
@@ -57,13 +60,36 @@ def services_in(*states: str) -> list[str]:
     return sorted({line.split()[0].removesuffix(".service") for line in listed.splitlines()} - {REPAIR})
 
 
-def install_units(*, replaces: bool) -> None:
-    """Install the missing unit files. With `replaces`, also update the others, except aliases and masks."""
-    for shipped in (*SHIPPED.glob("*.service"), *SHIPPED.glob("*.timer")):
+def install_units(previous: Path | None = None) -> None:
+    """Install the missing unit files, and replace those that the environment `previous` has shipped.
+
+    Files that an operator has edited stay, and so do aliases and masks.
+    """
+    for shipped in _shipped_units(PREFIX):
         installed = UNITS / shipped.name
-        if not installed.is_symlink() and (replaces or not installed.exists()):
+        is_unedited = previous is not None and _is_same(installed, previous / _SHARED / shipped.name)
+        if is_unedited or not os.path.lexists(installed):
             write_atomic(installed, shipped.read_bytes(), mode=0o644)
     systemctl("daemon-reload")
+
+
+def edits_in_conflict(environment: Path) -> list[Path]:
+    """Return the installed unit files that an operator has edited, and that `environment` changes too."""
+    return [
+        installed
+        for new in _shipped_units(environment)
+        if (installed := UNITS / new.name).is_file() and not installed.is_symlink()
+        if not any(_is_same(*pair) for pair in combinations((installed, SHIPPED / new.name, new), 2))
+    ]
+
+
+def _shipped_units(environment: Path) -> list[Path]:
+    return sorted(it for it in (environment / _SHARED).glob("*") if it.suffix in (".service", ".timer"))
+
+
+def _is_same(first: Path, second: Path) -> bool:
+    are_files = all(it.is_file() and not it.is_symlink() for it in (first, second))
+    return are_files and first.read_bytes() == second.read_bytes()
 
 
 def restart(services: Sequence[str], *, waits: bool = True) -> None:

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 import tomllib
 import zipfile
@@ -22,7 +21,7 @@ from tests.systemd.authority import FLAGS, ISSUING_ROOT, authority
 from tests.systemd.hosts import Host, Missing, network
 from tests.systemd.installing import PYTHON, build_wheels, only_build
 from tests.systemd.pages import ROOT, Page
-from tests.systemd.several import poll
+from tests.systemd.several import join, leader, needs_etcd, poll, wait_until_redundant
 from tests.systemd.visits import LARGE_BYTES
 
 MAINTENANCE = Page("operations/maintenance.md")
@@ -31,6 +30,8 @@ UPGRADE = MAINTENANCE.commands("Update")[0].strip()
 WHEEL = UPGRADE.split()[-1].removeprefix("./")
 DOMAIN = "www.example.org"
 PAGES = 3000
+EDIT = "# edited by the operator"
+UNIT_IN_WHEEL = f"dws_cluster-{dws.__version__}.data/data/share/dws/systemd/dws.service"
 _CLASSIFIERS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["classifiers"]
 NEW_PYTHON = "python" + re.findall(r"Python :: (3\.\d+)", " ".join(_CLASSIFIERS))[-1]
 APP = "import flask\napp = flask.Flask('shop')\napp.get('/')(lambda: 'the shop')\n"
@@ -109,8 +110,8 @@ def serves_app(visitor: Host) -> bool:
 @contextmanager
 def visits(visitor: Host) -> Iterator[None]:
     """Visit the site during the block, and fail if any visit does."""
-    assert visitor.disk
-    shutil.copy(Path(__file__).with_name("visits.py"), visitor.disk / "srv")
+    program = Path(__file__).with_name("visits.py").read_text("utf-8")
+    visitor.run(f"mkdir -p /srv; cat > /srv/visits.py <<'END'\n{program}END")
     command = f"python3 /srv/visits.py {DOMAIN} {PAGES} /srv/stop"
     with ThreadPoolExecutor() as pool:
         output = pool.submit(visitor.run, command, SSL_CERT_FILE=ISSUING_ROOT)
@@ -123,7 +124,7 @@ def visits(visitor: Host) -> Iterator[None]:
     assert results["pages"] and results["downloads"] and not results["failures"]
 
 
-def install_previous_release(server: Host, visitor: Host, directory: Path) -> None:
+def publish_with_previous_release(server: Host, directory: Path) -> None:
     [commands] = Page("start/install.md", directory / "previous").commands("Install and deploy")
     _, commands = re.sub(r"--acme \S+", rf"\g<0> {FLAGS}", commands).split("\n", 1)
     server.run(f"cd wheels\n{commands}")
@@ -131,6 +132,11 @@ def install_previous_release(server: Host, visitor: Host, directory: Path) -> No
         mkdir site; for number in $(seq 0 {PAGES - 1}); do printf $number > site/$number.txt; done
         head -c {LARGE_BYTES} /dev/urandom > site/large.bin; echo home > site/index.html
         dws deploy site --to /www --yes
+    """)
+
+
+def add_app(server: Host, visitor: Host) -> None:
+    server.run(f"""
         /opt/dws/bin/pip install flask
         mkdir -p /etc/dws/apps /opt/dws/shop; printf '%b' "{APP}" > /opt/dws/shop/shop.py
         printf 'APP=shop:app --at /www/shop\\nPYTHONPATH=/opt/dws/shop\\n' > /etc/dws/apps/shop.env
@@ -150,8 +156,9 @@ def upgrade_to_this_release(server: Host, visitor: Host) -> None:
 def upgrade_and_return(server: Host, visitor: Host, wheels: Path) -> None:
     later = variant(wheels, "0.99.0")
     broken = variant(wheels, "0.99.1", ("dws/nodes/webserver.py", "def serve(settings): return 1\n"))
+    server.run(f"echo '{EDIT}' >> /etc/systemd/system/dws.service; systemctl daemon-reload")
     print(server.run(UPGRADE.replace(WHEEL, later)))
-    assert version_of(server) == "0.99.0"
+    assert version_of(server) == "0.99.0" and EDIT in server.run("systemctl cat dws")
     poll(lambda: serves_app(visitor), "the app answers")
     print(failed := server.attempt(f"dws upgrade {broken}").stdout)
     assert "webserver one: it has exited" in failed and "has returned to dws 0.99.0" in failed
@@ -165,6 +172,7 @@ def refuse_bad_upgrades(server: Host, wheels: Path) -> None:
         variant(wheels, "0.99.2", ("dws/nodes/balancer.py", "import absent\n")): "No module named 'absent'",
         variant(wheels, "0.99.3", ("dws/host/disks.py", "FORMAT += 1\n")): "cannot return to dws 0.99.0",
         variant(wheels, "0.99.4", ("dws/host/disks.py", "FORMAT -= 1\n")): "cannot read the disks",
+        variant(wheels, "0.99.6", (UNIT_IN_WHEEL, "# new\n")): "these unit files were edited",
     }
     for source, reason in refusals.items():
         done = server.attempt(f"dws upgrade {source}")
@@ -209,6 +217,13 @@ def refuse_while_a_host_is_down(server: Host) -> None:
 
 def change_python(server: Host, visitor: Host) -> None:
     old = Path(PYTHON).resolve().name
+    server.run(f"""
+        cd /opt/dws/lib/{old}/site-packages; mkdir native-1.0.egg-info; touch native.so
+        printf 'Name: native\\nVersion: 1.0\\n' > native-1.0.egg-info/PKG-INFO
+        echo ../native.so > native-1.0.egg-info/installed-files.txt
+    """)
+    refusal = server.attempt(f"dws upgrade --python /mnt/python/bin/{NEW_PYTHON} wheels/{WHEEL}").stdout
+    assert "Nothing was changed" in refusal and "native 1.0: " in refusal, refusal
     server.run("mv /etc/pip.conf /etc/pip.conf.working; head -n 2 /etc/pip.conf.working > /etc/pip.conf")
     # As in a distribution, the standard library is in /usr/lib. `python3 -m venv` looks for it there.
     server.run(f"""
@@ -230,7 +245,7 @@ def change_python(server: Host, visitor: Host) -> None:
     poll(lambda: NEW_PYTHON in server.run("readlink -f /opt/dws/bin/python"), "the environment is rebuilt")
     assert version_of(server) == "0.99.0"
     poll(lambda: serves_app(visitor), "the app answers")
-    assert "needs no repair" in server.run(REPAIR)
+    assert re.search(r"needs no repair\n.*left out.*\n  native 1.0: [^\n]*\n$", server.run(REPAIR))
 
 
 def change_python_while_serving(server: Host, visitor: Host) -> None:
@@ -250,7 +265,8 @@ def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_
     wheels = directory / "wheels"
     server.run("printf '[global]\\nno-index = yes\\nfind-links = /root/wheels\\n' > /etc/pip.conf")
     with authority([server, visitor], directory):
-        install_previous_release(server, visitor, directory)
+        publish_with_previous_release(server, directory)
+        add_app(server, visitor)
     upgrade_to_this_release(server, visitor)
     upgrade_and_return(server, visitor, wheels)
     if is_release_run:
@@ -274,3 +290,60 @@ def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_
     assert server.attempt("systemctl is-active dws-repair.timer").returncode
     server.run("".join(MAINTENANCE.commands("Uninstall dws")))
     assert not server.run("find /etc /opt /usr/local/bin /var/lib -name 'dws*'")
+
+
+@pytest.fixture
+def three_hosts(directory: Path) -> Iterator[list[Host]]:
+    """Yield three empty servers, each with its own /opt."""
+    with ExitStack() as stack:
+        try:
+            net, servers = stack.enter_context(network()), []
+            for number, name in enumerate(("one", "two", "three")):
+                (opt := directory / "opt" / name).mkdir()
+                shared = {"/opt": opt, "/root/wheels": directory / "wheels"}
+                servers.append(stack.enter_context(Host(name, f"192.0.2.1{number}", net, directory, shared)))
+        except Missing as missing:
+            pytest.skip(str(missing))
+        extract(PREVIOUS, directory / "previous")
+        with only_build():
+            build_wheels(directory, previous=directory / "previous")
+        yield servers
+        for server in servers:
+            print(server.attempt("journalctl --unit 'dws*' --lines 60 --output short-precise").stdout)
+
+
+@pytest.mark.release
+@needs_etcd
+def test_three_hosts_of_the_previous_release_upgrade_without_a_failed_visit(
+    three_hosts: list[Host], directory: Path
+) -> None:
+    first, *others = three_hosts
+    [prepare] = Page("start/add-hosts.md", directory / "previous").commands("Prepare the servers")
+    _apt, install = prepare.split("\n", 1)
+    with authority(three_hosts, directory):
+        publish_with_previous_release(first, directory)
+        for server in others:
+            server.run(f"cd wheels\n{install}")
+            join(first, server)
+        wait_until_redundant(first)
+        # Each host visits the next one, so that every host has visitors during every upgrade.
+        home = f"curl -sf -m 30 --cacert {ISSUING_ROOT} https://{DOMAIN}/"
+        for visitor, server in zip(three_hosts, [*others, first], strict=True):
+            visitor.run(f"echo {server.address} {DOMAIN} >> /etc/hosts")
+            poll(lambda visitor=visitor: not visitor.attempt(home).returncode, f"{server.name} has HTTPS")
+
+    # The leader comes second, so that it is upgraded beside an old host and a new one.
+    leading = leader(first)
+    one, two, three = sorted(three_hosts, key=lambda it: it.name != leading)
+    with ExitStack() as stack:
+        for visitor in three_hosts:
+            stack.enter_context(visits(visitor))
+        for server in (two, one, three):
+            print(server.run(f"cd wheels\n{UPGRADE}"))
+            server.run(f"echo {server.name} > {server.name}.txt; dws put {server.name}.txt --to /notes")
+
+    wait_until_redundant(first)
+    listed = json.loads(first.run("dws host ls --json"))["hosts"]
+    assert [it["version"] for it in listed] == [dws.__version__] * 3
+    for server in three_hosts:
+        assert first.run(f"dws get /notes/{server.name}.txt -o -") == f"{server.name}\n"

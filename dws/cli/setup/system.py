@@ -48,7 +48,7 @@ def only_setup() -> AbstractContextManager[None]:
 def install() -> None:
     """Create the user, the systemd units and the `dws` command, as far as they are missing."""
     run("systemd-sysusers", str(SHIPPED / "dws.sysusers"))
-    install_units(replaces=False)
+    install_units()
     if not os.path.lexists(_COMMAND):
         _COMMAND.parent.mkdir(parents=True, exist_ok=True)
         _COMMAND.symlink_to(PREFIX / "bin/dws")

@@ -27,7 +27,7 @@ from dws.host.overview.health import problems_of, without_full_disks
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.installation import units
-from dws.installation.building import new_environment
+from dws.installation.building import NewEnvironment, new_environment
 from dws.installation.environments import Environments
 from dws.installation.repair import only_change, put_into_use
 from dws.installation.sources import Source
@@ -133,8 +133,8 @@ def _settings() -> Settings:
 @click.command(
     epilog="""\b
 Examples:
-  dws upgrade ./dws_cluster-0.7.0-py3-none-any.whl
-  dws upgrade https://git.example.org/team/dws.git@v0.7.0
+  dws upgrade ./dws_cluster-0.8.0-py3-none-any.whl
+  dws upgrade https://git.example.org/team/dws.git@v0.8.0
 """,
 )
 @click.argument("source", metavar="WHEEL_OR_GIT_URL")
@@ -161,6 +161,7 @@ def upgrade(session: Session, /, source: str, force: bool, python: str | None, y
         environments = _settled_environments()
         _refuse_outage(force)
         with new_environment(environments, os.path.realpath(interpreter), wanted, output.say) as built:
+            _refuse_losses(built)
             old, new = describe(), msgspec.json.decode(built.description, type=Description)
             can_return = _can_return(old, new)
             if not (can_return or _accepts_no_return(old, new, yes)):
@@ -196,6 +197,22 @@ def _refuse_outage(is_forced: bool) -> None:
         raise Refused(
             "another host is not healthy, so restarting this one could stop the cluster. Nothing was changed."
             f" Wait for that host, or use --force:{_indented(problems)}"
+        )
+
+
+def _refuse_losses(built: NewEnvironment) -> None:
+    """Raise Refused if a switch would drop an added package, or either side's change to a unit file."""
+    if built.left_out:
+        raise Refused(
+            "the new Python cannot have these added packages. Nothing was changed. Remove them with"
+            f" `{units.PREFIX}/bin/pip uninstall`, and install them again after the upgrade:"
+            f"{_indented(list(built.left_out.values()))}"
+        )
+    if edited := units.edits_in_conflict(built.path):
+        raise Refused(
+            "these unit files were edited, and the new version changes them too. Nothing was changed. Move"
+            f" your edits to `systemctl edit`, and copy the files from {units.SHIPPED} again:"
+            f"{_indented([str(it) for it in edited])}"
         )
 
 
