@@ -8,7 +8,6 @@ import re
 from datetime import UTC, datetime
 from typing import Any
 
-import dws
 from tests.systemd.hosts import Host
 from tests.systemd.pages import Page, configure
 from tests.systemd.several import poll
@@ -102,10 +101,7 @@ def move_the_balancer(hosts: list[Host], to: Host) -> None:
     poll(lambda: is_healthy(to), "all have followed it")
 
 
-def update(hosts: list[Host]) -> None:
-    script, wait = PAGE.commands("Update from 0.6.0 or earlier")
-    script = script.replace("0.7.0", dws.__version__)
+def restart_each(hosts: list[Host]) -> None:
     for host in reversed(hosts):
-        host.run(f"cd wheels; {script}")
-        poll(lambda host=host: host.attempt(wait).returncode == 0, f"all is well after {host.name}'s update")
-        script = re.sub(r".*/pip install .*\n", "", script)  # the hosts share /opt/dws
+        host.run("systemctl restart 'dws*'")
+        poll(lambda host=host: is_healthy(host), f"all is well after {host.name}'s restart")

@@ -1,4 +1,4 @@
-"""The pages of docs/operations, followed word for word on three hosts: from nothing to an update.
+"""The pages of docs/operations, followed word for word on three hosts: from nothing to a restart of each.
 
 Its commands are run and its settings made as they stand there; only apt is left out, and pip has its packages
 from a directory, since these hosts reach nobody but each other.
@@ -11,7 +11,7 @@ import pytest
 from tests.support.waiting import until
 from tests.systemd.hosts import Host, Hosts
 from tests.systemd.installing import PAGE, give_keys, install_units
-from tests.systemd.operations import has_live, operate, update
+from tests.systemd.operations import has_live, operate, restart_each
 from tests.systemd.pages import ROOT, configure
 
 ADDRESSES = {"balancer": "192.0.2.10", "web-1": "192.0.2.11", "web-2": "192.0.2.12"}
@@ -95,5 +95,5 @@ def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(hosts:
     assert state(balancer, "dws-balancer") == STEADY
 
     operate(balancer, *others)
-    update([balancer, *others])
+    restart_each([balancer, *others])
     assert others[1].fetched(site).strip() == page
