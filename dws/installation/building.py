@@ -19,7 +19,7 @@ from dws.errors import ConfigError, DwsError
 from dws.installation import packages
 from dws.installation.commands import run
 from dws.installation.environments import Environments
-from dws.installation.packages import DWS, TOOLS, Package
+from dws.installation.packages import DWS, TOOLS, Package, name_in
 from dws.installation.sources import Source
 from dws.primitives.versions import is_at_least
 
@@ -171,7 +171,9 @@ class _Build:
         # A package may need others only on some versions of Python.
         check = subprocess.run([self._python, *_PIP, "check"], capture_output=True, text=True, check=False)
         lacks = re.findall(r"^(\S+) \S+ requires (\S+), which is not installed", check.stdout, re.M)
-        left_out = {name: f"{name}: {user} needs it" for user, name in lacks}
+        # pip also checks the system's packages, if the environment can see them.
+        own = ((user, name) for user, name in lacks if name_in(user) in self._before)
+        left_out = {name_in(name): f"{name}: {user} needs it" for user, name in own}
         return left_out | {it.name: f"{it.name} {it.version}: {why}" for it, why in reasons.items() if why}
 
     def _fetch_again(self, package: Package) -> str:

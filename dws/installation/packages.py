@@ -86,7 +86,7 @@ def _package(info: Path) -> Package:
         else [info / it for it in (found.read_text("installed-files.txt") or "").splitlines()]
     )
     return Package(
-        name=_name_in(found.name),
+        name=name_in(found.name),
         version=found.version,
         requirements=tuple(it for it in found.requires or () if not re.search(r";.*\bextra\b", it)),
         tags=tuple(re.findall(r"^Tag: (\S+)", found.read_text("WHEEL") or "", re.M)),
@@ -97,7 +97,8 @@ def _package(info: Path) -> Package:
     )
 
 
-def _name_in(requirement: str) -> str:
+def name_in(requirement: str) -> str:
+    """Return the normalized name of the package in a requirement."""
     return re.sub(r"[-_.]+", "-", re.split(r"[^\w.-]", requirement)[0]).lower()
 
 
@@ -118,7 +119,7 @@ def needed_by(names: Iterable[str], packages: Mapping[str, Package]) -> set[str]
     """Return these names, and those of the installed packages that they need, directly or not."""
     needed = list(names)
     for each in needed:
-        needed += {_name_in(it) for it in packages[each].requirements} & packages.keys() - set(needed)
+        needed += {name_in(it) for it in packages[each].requirements} & packages.keys() - set(needed)
     return set(needed)
 
 
