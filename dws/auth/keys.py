@@ -31,6 +31,7 @@ from dws.primitives.stored_times import is_misdated
 from dws.protocol.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
 from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.files.checked_files import TEXT, SourceFile
+from dws.runtime.files.owners import read_file
 from patterns.zeromq.curve import KeyPair, dial
 from patterns.zeromq.rotation import Rotating
 
@@ -300,7 +301,7 @@ def _secret_text(path: Path, source: SourceFile | None = None) -> str:
                 f"{path} is accessible to other users; mount it with mode 0440 if it is a container's secret,"
                 f" or else run: chmod 600 {path}"
             )
-        return (source.read() or b"").decode() if source else pasted.checked_text(path.read_bytes(), path)
+        return (source.read() or b"").decode() if source else pasted.checked_text(read_file(path), path)
     except OSError as error:
         raise ConfigError(f"cannot read the keys in {path}: {error.strerror}") from None
     except (Refused, ValueError) as error:

@@ -1,7 +1,7 @@
 """Makes a host's copy of the catalog the catalog of its balancer.
 
-`dws host recover` only leaves a request, because it may run as another user than the files' owner. The agent
-carries it out at its next start, and repeats that after a crash.
+`dws host recover` only leaves a request. The agent carries it out at its next start, and repeats that after a
+crash.
 """
 
 import logging

@@ -116,6 +116,6 @@ def load_saved_settings(file: Path) -> dict[str, str] | None:
     return saved.settings if saved else None
 
 
-def save_document(file: Path, document: Struct, *, mode: int = 0o600, keep_spare: bool = False) -> None:
+def save_document(file: Path, document: Struct, *, keep_spare: bool = False) -> None:
     text = msgspec.json.format(msgspec.json.encode(document))
-    SourceFile(file).write(text + b"\n", mode=mode, keep_spare=keep_spare)
+    SourceFile(file).write(text + b"\n", keep_spare=keep_spare)

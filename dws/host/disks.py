@@ -127,6 +127,8 @@ def listed_ports(directory: HostDirectory) -> dict[str, int]:
 def listed_paths(directory: HostDirectory) -> dict[Path, bool]:
     """Map the path of each of this host's disks to whether the disk is mounted. This writes nothing."""
     entries = listed.disks if (listed := _load_list(directory)) else []
+    # No host lists a path with `..`, which would only seem to be inside its directory.
+    entries = [it for it in entries if ".." not in Path(it.path).parts]
     return {directory.path / it.path: _has_label(directory.path / it.path, it.label) for it in entries}
 
 

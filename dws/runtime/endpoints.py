@@ -15,6 +15,7 @@ from dws.errors import ConfigError, Refused
 from dws.primitives.pasted import decode_text
 from dws.protocol.addresses import EXAMPLE, FILE, endpoint_error, endpoints_error, is_wildcard, split_list
 from dws.runtime.files.atomic_files import retire, spare_of, write_atomic
+from dws.runtime.files.owners import read_file
 from dws.runtime.files.store_directory import make_directory
 from patterns.address import Address, is_ipv6, plain_host
 from patterns.zeromq import endpoints
@@ -49,7 +50,7 @@ def _endpoints_in(path: Path) -> list[str]:
         status = path.stat()
         if not S_ISREG(status.st_mode) or status.st_size > _FILE_MAX_BYTES:
             raise ConfigError(f"{problem}: expected a regular file of at most {_FILE_MAX_BYTES:,} bytes")
-        text = decode_text(path.read_bytes())
+        text = decode_text(read_file(path))
     except OSError as error:
         raise ConfigError(f"{problem}: {error.strerror}") from None
     return list(_endpoints_in_text(text, problem))

@@ -26,6 +26,7 @@ from dws.primitives.units import (
     size_warning,
 )
 from dws.protocol.config import Config
+from dws.runtime.files.owners import owner_of, read_file
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, PREFIX, own_variables
 from dws.settings.declarations import DECLARED, ROLES, Setting, as_text, config_setting
 from dws.settings.parsers import parse_bool
@@ -108,7 +109,7 @@ class Settings:
         import tomllib
 
         try:
-            return cls(environ, tomllib.loads(checked_text(path.read_bytes(), path)), str(path))
+            return cls(environ, tomllib.loads(checked_text(read_file(path), path)), str(path))
         except tomllib.TOMLDecodeError as error:
             raise ConfigError(f"{path} is not valid TOML: {error}") from None
         except ValueError as error:
@@ -201,7 +202,14 @@ def find_file(environ: Mapping[str, str], directory: Path) -> Path | None:
     paths = [folder / FILE_NAME for folder in (directory, user_folder(environ)) if folder]
     if sys.platform != "win32":  # there, any user can create that directory
         paths.append(SYSTEM_FILE)
-    return next((path for path in paths if _is_file(path)), None)
+    found = next((path for path in paths if _is_file(path)), None)
+    # The settings would send root's credentials and files wherever that user likes.
+    if found == paths[0] and found.absolute() != SYSTEM_FILE and (user := owner_of(found, is_new=True)):
+        raise ConfigError(
+            f"the user {user.name} can change {found.absolute()}, so root does not read it; work in another"
+            f" directory, or name the file in {FILE_VARIABLE}"
+        )
+    return found
 
 
 def _is_file(path: Path) -> bool:

@@ -5,7 +5,9 @@ balancers have stopped, no new write is acknowledged, and all acknowledged write
 members stop last, one at a time, so that each etcd leader can hand over to a running member.
 """
 
+import errno
 import fcntl
+import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -45,7 +47,13 @@ class NodeCommand(Struct, frozen=True):
 def lock_directory(data: Path, remedy: str = "stop it, or choose another directory") -> IO[str]:
     """Create `data`, and exclude other supervisors from it until the returned file is closed."""
     data.mkdir(parents=True, exist_ok=True)
-    file = (data / LOCK_FILE).open("a")
+    path, flags = data / LOCK_FILE, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+    try:
+        file = os.fdopen(os.open(path, flags, 0o666), "a")
+    except OSError as error:
+        if error.errno in (errno.ELOOP, errno.ENXIO):
+            raise Refused(f"{path} is a link or a special file, which dws has not made; remove it") from None
+        raise
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -10,6 +10,7 @@ from dws.auth.keys import ClusterKeys
 from dws.cli.session import Session, client_command, setting_option, stacked
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
+from dws.host.roster import Roster
 from dws.host.roster_store import RosterStore
 from dws.settings.declarations import DECLARED
 
@@ -25,6 +26,14 @@ def host_directory(session: Session) -> HostDirectory | None:
     session.refuse_tunnel("it needs a host's key file or data directory")
     path: Path | None = session.settings.get(_DATA.key, session.flags.get(_DATA.key))
     return HostDirectory(path) if path else session.host_of_keys
+
+
+def saved_host(session: Session) -> tuple[HostDirectory, Roster]:
+    """Return the host's directory and its last roster, for a command that works without a balancer."""
+    directory = host_directory(session)
+    if directory is None or (saved := directory.roster()) is None:
+        raise click.UsageError("pass the data directory of `dws host run` with --data DIR")
+    return directory, saved
 
 
 @contextmanager

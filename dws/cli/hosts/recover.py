@@ -11,7 +11,7 @@ from dws.auth.keys import ClusterKeys, admin_key
 from dws.catalog.disk import freshness
 from dws.catalog.disk.copy_store import CLOSURE_REQUEST
 from dws.cli import exits, output
-from dws.cli.hosts.connection import host_command, host_directory
+from dws.cli.hosts.connection import host_command, saved_host
 from dws.cli.prompts import confirm, preview, require_terminal, yes_option
 from dws.cli.session import Session
 from dws.errors import Refused, TimedOut, TryAgain, Unreachable
@@ -23,6 +23,7 @@ from dws.host.link.client import fetch_reports, newest_roster
 from dws.host.roster import Roster
 from dws.protocol.names import ROSTER_PAGE
 from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.owners import as_owner
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.sdk.client import connect
 from dws.supervisor.node_group import lock_directory
@@ -47,10 +48,9 @@ def recover(session: Session, /, yes: bool) -> int:
 
     If all hosts are lost, use `dws setup --from-backup` or `dws host run --from-backup` instead.
     """
-    directory = host_directory(session)
-    if directory is None or (saved := directory.roster()) is None:
-        raise click.UsageError("pass the data directory of `dws host run` with --data DIR")
-    with lock_directory(directory.path, "stop this host first (`systemctl stop dws`, or its container)"):
+    directory, saved = saved_host(session)
+    remedy = "stop this host first (`systemctl stop dws`, or its container)"
+    with as_owner(directory.roster_file), lock_directory(directory.path, remedy):
         keys = ClusterKeys.load(directory.keys)
         roster = newest_roster(saved, keys, _TIMEOUT_S)
         if (host := own_entry(directory, roster)) is None:

@@ -6,7 +6,7 @@ import click
 
 from dws.auth.keys import ClusterKeys
 from dws.cli import exits, output
-from dws.cli.hosts.connection import host_command, host_directory
+from dws.cli.hosts.connection import host_command, saved_host
 from dws.cli.session import Session
 from dws.host.moving import renumbering
 from dws.protocol.addresses import split_list
@@ -26,9 +26,7 @@ def renumber(session: Session, /, addresses: tuple[str, ...]) -> int:
 
     A single host that starts at a new address needs no command.
     """
-    directory = host_directory(session)
-    if directory is None or (saved := directory.roster()) is None:
-        raise click.UsageError("pass the data directory of `dws host run` with --data DIR")
+    directory, saved = saved_host(session)
     keys, given = ClusterKeys.load(directory.keys), split_list(",".join(addresses))
     found = renumbering.renumber(saved, given, keys, session.timeout_s or _TIMEOUT_S)
     missing = [host.name for host in saved.hosts if all(each.id != host.id for each in found)]

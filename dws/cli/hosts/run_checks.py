@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from dws.cli import output
 from dws.cli.nodes.https_settings import gateway_port, https_settings
-from dws.cli.nodes.node_settings import Values, check_http_files
+from dws.cli.nodes.node_settings import Values, check_http_files, refuse_root
 from dws.errors import ConfigError, Refused
 from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
@@ -18,6 +18,7 @@ from dws.host.roster import DEFAULT_PORT
 from dws.host.shared_settings import ACME_CA, config_pairs
 from dws.protocol.addresses import is_wildcard
 from dws.runtime.files.mounts import is_anonymous_volume
+from dws.runtime.files.owners import owner_of
 from dws.settings.resolution import Settings
 from dws.supervisor.node_group import GATEWAY
 from dws.supervisor.options import fault_of_port
@@ -40,7 +41,10 @@ def check_address(options: HostOptions) -> None:
 
 
 def check_directory(directory: HostDirectory) -> None:
-    """Raise Refused if the directory is not writable, or if a new host's is an anonymous container volume."""
+    """Raise Refused if this user must not use the directory, or if a new host's is an anonymous volume."""
+    refuse_root(directory.path)
+    if directory.has_roster() and (user := owner_of(directory.roster_file)):
+        output.warn(f"the user {user.name} can make root overwrite any file; run this host as that user")
     if is_anonymous_volume(directory.path):
         text = (
             f"{directory.path} is an anonymous volume, so a new container would start without this data; to"

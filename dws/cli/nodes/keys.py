@@ -12,6 +12,7 @@ from dws.cli.session import Session, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
 from dws.protocol.roles import CLIENT_ROLES
+from dws.runtime.files.owners import as_owner
 
 _OVERLAP_MAX_S: Final = 366 * 86_400
 
@@ -49,7 +50,8 @@ def init(session: Session, /, file: Path | None) -> None:
             " was stolen, create its replacement under another name"
         )
     new = ClusterKeys.new(datetime.now(UTC))
-    new.save(path)
+    with as_owner(path, is_new=True):
+        new.save(path)
     output.say(f"wrote {path}. Copy it to every host, and pass it to the nodes with --keys, DWS_KEYS or")
     output.say(f'a line in dws.toml: keys = "{path.absolute()}"')
     output.say(f"The new keys have the {new.summary()}.")
@@ -107,7 +109,8 @@ def rotate(session: Session, /, for_s: float) -> None:
 
     path = _file(session)
     now, overlap = datetime.now(UTC), timedelta(seconds=for_s)
-    hosts = rotate_keys(path, now, overlap)
+    with as_owner(path):
+        hosts = rotate_keys(path, now, overlap)
     copied, ended = (f"{time:%Y-%m-%d %H:%M:%S} UTC" for time in (now + overlap / 2, now + overlap))
     if hosts:
         names = ", ".join(host.name for host in hosts)

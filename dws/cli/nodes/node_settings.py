@@ -1,14 +1,16 @@
 """The options of the commands that start nodes, and the validation of their values."""
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 from msgspec import Struct
 
 from dws.cli.session import Decorator, Session, setting_option, stacked, warn_of_unit
-from dws.errors import ConfigError
+from dws.errors import ConfigError, Refused
 from dws.protocol.config import PROXY, REDIRECT
+from dws.runtime.files.owners import owner_of
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import (
     CLUSTER,
@@ -77,6 +79,15 @@ def _cluster_table(setting: Setting) -> str:
     """Return the node type whose `[serve.TYPE]` table in dws.toml supplies a setting to `dws cluster run`. If
     gateways and other nodes both have the setting, the gateway's table is used."""
     return "gateway" if "gateway" in setting.roles and not setting.api else setting.roles[0]
+
+
+def refuse_root(data: Path | None) -> None:
+    """Raise Refused if root would run a node in a directory that the services' user controls."""
+    if data and (user := owner_of(data, is_new=True)):
+        raise Refused(
+            f"the user {user.name} can change {data}, so root must not run dws there; put"
+            f" `runuser -u {user.name} --` before the command"
+        )
 
 
 def check_http_files(values: Values) -> None:

@@ -18,7 +18,7 @@ from dws.auth.profiles import has_profiles
 from dws.cli import times
 from dws.cli.local_path import LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
-from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
+from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, refuse_root, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Decorator, Session, pass_session, stacked
@@ -465,6 +465,7 @@ def etcd(
 def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
     """Return the settings of a node, and warn of the variables that it does not use."""
     values = resolve(session, role, pairs)
+    refuse_root(values["data"])
     used = [setting.key for setting in declared_for(role) if not is_unused(setting, role, values)]
     warn_of_unused(session.settings, f"dws serve {role}", used)
     return values

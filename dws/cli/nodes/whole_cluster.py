@@ -11,7 +11,7 @@ import click
 from dws.cli import exits, output
 from dws.cli.local_path import PATH_TEXT, LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
-from dws.cli.nodes.node_settings import check_http_files, node_options, resolve
+from dws.cli.nodes.node_settings import check_http_files, node_options, refuse_root, resolve
 from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
@@ -142,6 +142,7 @@ def run(
     """
     _check_variables(session.settings)
     data = data or _default_data(session.settings)
+    refuse_root(data)
     if HostDirectory(data).identity_file.exists():
         raise click.UsageError(f"{data} is the directory of a host; start it with `dws host run`")
     settings, values = session.settings, resolve(session, CLUSTER, pairs)

@@ -36,6 +36,7 @@ from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import with_settings
 from dws.installation.units import SHIPPED, UNITS, services_in, systemctl
 from dws.runtime.files.checked_files import SourceFile
+from dws.runtime.files.owners import as_owner
 from dws.settings.resolution import SYSTEM_FILE, Settings
 from patterns.address import Address
 
@@ -69,6 +70,7 @@ def convert(name: str) -> None:
         conversion = _decide(name)
         save_document(_FILE, conversion)
     system.install()
+    host_files.give_directory()
     settings = _settings_with(system.read(SYSTEM_FILE))
     if not DIRECTORY.has_roster():
         _fill_directory(conversion, settings)
@@ -82,22 +84,23 @@ def convert(name: str) -> None:
         # The drop-ins of a unit that becomes an alias would apply to dws.service.
         if (drop_ins := UNITS / f"{unit}.service.d").exists():
             drop_ins.rename(drop_ins.with_suffix(".converted"))
-    host_files.hand_over(settings.get("keys"))
+    host_files.link_to_service(settings.get("keys"))
     SourceFile(_FILE).remove()
 
 
 def _fill_directory(conversion: _Conversion, settings: Settings) -> None:
-    host, roster = conversion.host, conversion.roster
+    host, roster, keys = conversion.host, conversion.roster, ClusterKeys.load(settings.get("keys"))
     # The host of a single balancer publishes the roster when dws.service starts.
     if roster.external_peers or not host.runs_balancer:
         with client_for(settings) as client:
-            store = RosterStore(client, ClusterKeys.load(settings.get("keys")), roster)
+            store = RosterStore(client, keys, roster)
             roster = store.change(lambda roster: roster.with_host(host))
-    DIRECTORY.save_identity(Identity(host.id))
-    host_files.adopt_keys(settings.get("keys"))
     disks = [Disk(name, DIRECTORY.webserver / name, port, jobs) for name, port, jobs in conversion.servers]
-    adopt_disks(DIRECTORY, disks)
-    DIRECTORY.save_roster(roster)
+    with as_owner(DIRECTORY.path):
+        DIRECTORY.save_identity(Identity(host.id))
+        keys.save(DIRECTORY.keys)
+        adopt_disks(DIRECTORY, disks)
+        DIRECTORY.save_roster(roster)
 
 
 def _settings_with(text: str) -> Settings:

@@ -6,11 +6,13 @@ from typing import Final
 
 from dws.auth.keys import ClusterKeys
 from dws.cli.setup import system
-from dws.cli.setup.options import checked_disk
+from dws.cli.setup.options import checked_disk, quotable
 from dws.cli.setup.services import BALANCER, GATEWAY
 from dws.cli.setup.settings_file import DIRECTORY, KEYS_FILE, settings_of
 from dws.installation.units import HOST, UNITS
 from dws.protocol.addresses import split_list
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.owners import as_owner
 from dws.settings.resolution import SYSTEM_FILE
 
 #: Lets the service write to its disks. Its existence shows that the host's directory was once complete.
@@ -30,22 +32,21 @@ def provided_keys() -> Path | None:
     return next(filter(Path.exists, (KEYS_FILE, SAVED_KEYS)), None)
 
 
-def adopt_keys(source: Path) -> None:
-    """Copy a key file into the host's directory, where the service can replace it during a rotation."""
-    DIRECTORY.path.mkdir(exist_ok=True)
-    ClusterKeys.load(source).save(DIRECTORY.keys)
-
-
-def hand_over(keys: Path = KEYS_FILE) -> None:
-    """Give the host's complete directory to the service, and make `keys` a link to its key file."""
+def give_directory() -> None:
+    """Give the host's directory to the service. Root then writes there only `as_owner`."""
     system.give_directory(DIRECTORY.path)
     # Other users read the balancers' addresses here. Whatever is secret has a mode of its own.
     DIRECTORY.path.chmod(0o755)
+
+
+def link_to_service(keys: Path = KEYS_FILE) -> None:
+    """Make `keys` a link to the host's key file, and the names of the nodes' units links to the service."""
     SAVED_KEYS.parent.mkdir(exist_ok=True)
-    ClusterKeys.load(DIRECTORY.keys).save(SAVED_KEYS)
-    if keys.resolve() != DIRECTORY.keys.resolve():
-        system.link(keys, DIRECTORY.keys)
-    system.give_to_services(keys)
+    write_atomic(SAVED_KEYS, ClusterKeys.load(DIRECTORY.keys).text(), mode=0o600)
+    with as_owner(keys.parent, is_new=True):
+        if keys.resolve() != DIRECTORY.keys.resolve():
+            system.link(keys, DIRECTORY.keys)
+        system.let_services_enter(keys.parent)
     # Scripts that restart these services keep working.
     for unit in (BALANCER, GATEWAY):
         system.link(UNITS / f"{unit}.service", Path(f"{HOST}.service"))
@@ -55,7 +56,7 @@ def drop_in_text(disks: Iterable[Path]) -> str:
     """Return the drop-in with these disks added. A dropped disk stays, because it runs until drained."""
     old = [line for line in system.read(DROP_IN).splitlines(keepends=True) if line.startswith("ReadWrite")]
     # With the minus sign, the service also starts while a disk is missing.
-    new = [f'ReadWritePaths="-{disk.resolve()}"\n' for disk in disks]
+    new = [f'ReadWritePaths="-{quotable(disk.resolve(), str(disk))}"\n' for disk in disks]
     text = "# Written by `dws setup`. Make your own changes with `systemctl edit dws`.\n"
     if DIRECTORY.path.is_symlink():
         # systemd does not follow the link to find the volume that the service must wait for.

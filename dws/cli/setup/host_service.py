@@ -43,6 +43,7 @@ from dws.installation.units import HOST, systemctl
 from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.public_names import public_names
+from dws.runtime.files.owners import as_owner
 from dws.sdk.client import Client, connect
 from dws.sdk.root_defaults import contradiction, store_root_defaults
 from dws.settings.resolution import SYSTEM_FILE, find_file
@@ -177,6 +178,7 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
     if {options.is_private_by_default, plan.host.provisions.is_private_by_default} == {True, False}:
         raise Refused("--private-by-default or its opposite contradicts the setting in /etc/dws; remove one")
     system.install()
+    host_files.give_directory()
     roster = saved or _found_or_join(options, plan.host, recovery)
     if options.invitation:
         # Only now is it known whether the cluster serves HTTPS.
@@ -214,17 +216,21 @@ def _apply_default(client: Client, is_private: bool, *, is_new: bool) -> None:
 def _found_or_join(options: Options, host: HostOptions, recovery: RecoveryPlan | None) -> Roster:
     name, port = options.name or host.name, host.port or DEFAULT_PORT
     address = host.address or options.private_address
-    if options.invitation:
-        return join(DIRECTORY, options.invitation, name=name, address=address, port=port)
-    if recovery:
-        return recovery.found(name, address, port)
-    if keys := host_files.provided_keys():
-        host_files.adopt_keys(keys)
-    return found(DIRECTORY, name, address, port)
+    provided = None if options.invitation or recovery else host_files.provided_keys()
+    keys = provided and ClusterKeys.load(provided)
+    with as_owner(DIRECTORY.path):
+        if options.invitation:
+            return join(DIRECTORY, options.invitation, name=name, address=address, port=port)
+        if recovery:
+            return recovery.found(name, address, port)
+        if keys:
+            # The service can replace this copy during a rotation.
+            keys.save(DIRECTORY.keys)
+        return found(DIRECTORY, name, address, port)
 
 
 def _start(plan: HostPlan, options: Options, roster: Roster) -> None:
-    host_files.hand_over()
+    host_files.link_to_service()
     has_changes = any(text != system.read(path) for path, text in plan.files.items())
     # The sandbox lets the service write only to the disks that exist when it starts.
     has_new_disk = not all(map(Path.exists, options.disks))

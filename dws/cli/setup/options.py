@@ -32,12 +32,17 @@ def checked_address(text: str) -> str:
     return str(address)
 
 
-def checked_disk(flag: Path, label: str = "--disk") -> Path:
-    """Return the absolute path of a disk. Raise ConfigError if the service could not be given that path."""
-    path = Path(os.path.abspath(flag))
+def quotable(path: Path, label: str) -> Path:
+    """Return a path. Raise ConfigError if it would change the meaning of a unit file or of a list."""
     if not str(path).isprintable() or set(str(path)) & set(',"\\%'):
         text = f'{str(path)!r} has one of , " \\ % or a control character; choose another'
         raise ConfigError(f"{label}: {text}")
+    return path
+
+
+def checked_disk(flag: Path, label: str = "--disk") -> Path:
+    """Return the absolute path of a disk. Raise ConfigError if the service could not be given that path."""
+    path = quotable(Path(os.path.abspath(flag)), label)
     if hidden := next(filter(path.resolve().is_relative_to, _HIDDEN), None):
         raise ConfigError(f"{label}: the service's sandbox hides {hidden}; mount the disk below /mnt or /srv")
     return path

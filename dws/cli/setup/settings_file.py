@@ -15,9 +15,10 @@ import tomlkit
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
 from dws.protocol.config import PROXY
+from dws.runtime.files.owners import SERVICE_DIRECTORY
 from dws.settings.resolution import SYSTEM_FILE, Settings, dotted_items
 
-DIRECTORY: Final = HostDirectory(Path("/var/lib/dws"))
+DIRECTORY: Final = HostDirectory(SERVICE_DIRECTORY)
 KEYS_FILE: Final = SYSTEM_FILE.with_name("keys")
 ACME_CA_FILE: Final = SYSTEM_FILE.with_name("acme-ca.pem")
 ENVIRONMENT_FILE: Final = SYSTEM_FILE.with_name("dws.env")

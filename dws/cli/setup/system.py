@@ -1,7 +1,7 @@
 """The changes that `dws setup` makes to the operating system: a user, files and systemd services."""
 
 import os
-import shutil
+import pwd
 import sys
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -12,9 +12,10 @@ from dws.errors import ConfigError, DwsError
 from dws.installation.commands import run
 from dws.installation.units import PREFIX, SHIPPED, UNITS, install_units, locked, unit_property
 from dws.primitives.pasted import checked_text
+from dws.runtime.files import owners
 from dws.runtime.files.atomic_files import write_atomic
 
-USER: Final = "dws"
+USER: Final = owners.SERVICE_USER
 
 _COMMAND: Final = Path("/usr/local/bin/dws")
 #: This directory exists only if systemd is the init system; see sd_booted(3).
@@ -57,7 +58,7 @@ def install() -> None:
 def read(path: Path) -> str:
     """Return a file's text, or "" if the file does not exist."""
     try:
-        return checked_text(path.read_bytes(), path) if path.exists() else ""
+        return checked_text(owners.read_file(path), path) if path.exists() else ""
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
@@ -83,17 +84,14 @@ def link(path: Path, target: Path) -> None:
 
 
 def give_directory(path: Path) -> None:
-    """Make the services' user the owner of a directory and of its entries, without following their links."""
-    path.mkdir(mode=0o750, exist_ok=True)
-    entries = (str(each) for each in path.iterdir() if each.name != "lost+found")
-    run("chown", "--no-dereference", f"{USER}:{USER}", str(path.resolve()), *entries)
+    """Make the services' user the owner of a directory and of its entries."""
+    user = pwd.getpwnam(USER)
+    owners.give_directory(path, user.pw_uid, user.pw_gid)
 
 
-def give_to_services(path: Path) -> None:
-    """Make the user that runs the services the owner of a file, and let that user enter its directory."""
-    shutil.chown(path, USER, USER)
-    if path.parent.owner() != USER and path.parent.group() != USER:
-        path.parent.chmod(path.parent.stat().st_mode | 0o111)
+def let_services_enter(directory: Path) -> None:
+    if USER not in (directory.owner(), directory.group()):
+        directory.chmod(directory.stat().st_mode | 0o111)
 
 
 def enabled_units() -> list[str]:

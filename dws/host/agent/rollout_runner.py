@@ -19,6 +19,7 @@ from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import RESTARTING_KEYS, changed_keys, name_of, with_own_settings
 from dws.protocol.messages import AWAY, DEAD, JOINING, SUSPECT
 from dws.runtime.files.checked_files import SourceFile
+from dws.runtime.files.owners import as_owner
 from dws.supervisor.node_group import BALANCER, WEBSERVER
 
 _log = logging.getLogger("dws.host")
@@ -39,8 +40,8 @@ def proven_settings(directory: HostDirectory) -> dict[str, str] | None:
 def request_changes(directory: HostDirectory, changes: Mapping[str, str]) -> None:
     """Make the host's agent try these changes now, and publish them as soon as a balancer answers."""
     requested = SavedSettings(directory.requested_changes() | dict(changes))
-    # Root may write the file, and the agent must read it.
-    save_document(directory.requested_file, requested, mode=0o644)
+    with as_owner(directory.roster_file):
+        save_document(directory.requested_file, requested)
 
 
 class RolloutRunner:

@@ -20,6 +20,7 @@ from blake3 import blake3
 
 from dws.errors import Refused
 from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.owners import read_file
 from dws.runtime.files.store_directory import if_space, sync_directory
 from patterns.zeromq.portable import lock_file
 
@@ -155,7 +156,7 @@ class SourceFile(NamedTuple):
             return body, False
         if saved is None and (content, copy) != (None, None):
             for file in filter(exists, (self.path, self.copy)):
-                file.read_bytes()  # a read error is raised as such, because it may pass
+                read_file(file)  # a read error is raised as such, because it may pass
             raise Refused(f"{self.path} is damaged, and has no intact second copy. {self.remedy}")
         return saved, True
 
@@ -202,7 +203,7 @@ def entries_of(directory: Path) -> list[Path]:
 def content_of(path: Path) -> bytes | None:
     """Return a file's content, None if the file is missing, or b"" if the disk cannot read it."""
     try:
-        return path.read_bytes()
+        return read_file(path)
     except FileNotFoundError:
         return None
     except OSError as error:
