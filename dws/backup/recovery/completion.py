@@ -19,6 +19,7 @@ from dws.backup.targets import open_reader
 from dws.errors import DwsError, IntegrityError, TimedOut
 from dws.host.directory import HostDirectory, save_document
 from dws.protocol.messages import ALIVE
+from dws.runtime.files.owners import as_owner
 from dws.sdk.client import connect
 
 _START_S: Final = 120.0
@@ -56,7 +57,8 @@ def complete(plan: RecoveryPlan, reporter: Reporter) -> None:
             f"pages that asked for more copies than this host has disks: {restore.fewer_copies:,}; add hosts,"
             " and then put those pages again with --copies"
         )
-    save_document(directory.recovery_file, replace(plan.record, is_finished=True))
+    with as_owner(directory.roster_file):
+        save_document(directory.recovery_file, replace(plan.record, is_finished=True))
 
 
 def _gaps(reader: BackupReader, backup: str, restore: Restore, counts: Counter[Outcome]) -> Iterator[str]:

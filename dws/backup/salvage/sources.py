@@ -8,6 +8,7 @@ from pathlib import Path
 from dws.errors import ConfigError, Refused
 from dws.host.directory import HostDirectory
 from dws.host.disks import listed_paths
+from dws.runtime.files.owners import check_trees
 from dws.runtime.files.store_directory import ASIDE_NAME, CATALOG_NAME, LOCK_NAME, SEGMENTS_NAME, STORE_NAME
 from dws.supervisor.node_group import LOCK_FILE
 
@@ -21,6 +22,7 @@ class Sources:
         host = HostDirectory(data)
         inner = [it for it in sorted(data.iterdir()) if it.is_dir() and it.name != "lost+found"]
         nodes = [data, *inner, *disks, *_listed_disks(host, warn)]
+        check_trees(nodes)
         aside = [it for node in nodes for it in sorted(node.glob(f"{ASIDE_NAME}/*"))]
         self.directories = list(dict.fromkeys(map(Path.resolve, [*nodes, *aside])))
         self.stores = [it for it in self.directories if _has(it, STORE_NAME, SEGMENTS_NAME, "pages/00")]
