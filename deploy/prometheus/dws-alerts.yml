@@ -101,7 +101,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} pages have no live copy and cannot be read"
+          summary: "{{ $value }} files have no live copy and cannot be read"
           description: Run dws doctor and restart the web servers that it lists.
 
       - alert: DwsPagesWithOneCopy
@@ -112,7 +112,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} pages have a single copy"
+          summary: "{{ $value }} files have a single copy"
           description: Do not stop any web server. Run dws doctor to see what is blocking the repair.
 
       - alert: DwsDiskLow
@@ -146,7 +146,7 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of {{ $labels.server }} has {{ $value | humanizePercentage }} of its inodes left"
-          description: Without inodes the server accepts no pages. Delete other small files on that disk, or add a disk.
+          description: Without inodes the server accepts no uploads. Delete small local files on that disk, or add a disk.
 
       - alert: DwsUploadsRefused
         expr: max without (instance) (dws_refused_upload_bytes) > 0

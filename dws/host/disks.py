@@ -216,7 +216,7 @@ class Disks:
         if all(map(is_emptied, known)) if known else drained in self._states:
             return drained
         advice = f"give the option again, or retire the disk with {_command('drain', name)}"
-        return DiskState(disk, notice=f"{path} has no --disk option, but still serves its pages: {advice}")
+        return DiskState(disk, notice=f"{path} has no --disk option, but still serves its files: {advice}")
 
     def _prepare(self, entry: _Entry, is_forgotten: bool) -> None:
         """Make sure that the disk's web server may start. Raises Refused or OSError otherwise."""

@@ -189,7 +189,7 @@ def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> bo
     if sharing.feed.successor:
         node.retire()  # an earlier run may have handed the catalog over
     pages = machine.catalog.totals.pages
-    text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} pages"
+    text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} files"
     with closing(node), closing(space):
         node.run(text)
     return not node.is_interrupted
@@ -212,7 +212,7 @@ def _rebuild(settings: BalancerSettings, host: str, sorter: DiskSorter) -> bool:
     machine = Rebuild(epoch, expected, settings.config, os.urandom(16), time.monotonic(), sorter)
     node = BalancerNode(settings, machine, host, NO_REALM, local_log(lambda decisions: []))
     with closing(node):
-        node.run("waiting for web servers, to rebuild the catalog from their pages")
+        node.run("waiting for web servers, to rebuild the catalog from their files")
     rebuilt = node.rebuilt
     if rebuilt is None:
         _log.warning("the rebuild was interrupted; the catalog was not changed")

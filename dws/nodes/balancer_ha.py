@@ -211,7 +211,7 @@ class _Incarnation:
         pages = self._standby.catalog.totals.pages
         self._etcd_watch.start()
         try:
-            self._node.run(f"on standby, using {self._settings.peers} for leader election; {pages} pages")
+            self._node.run(f"on standby, using {self._settings.peers} for leader election; {pages} files")
         finally:
             with ExitStack() as cleanup:
                 cleanup.callback(withdraw, self._settings.data)

@@ -415,7 +415,7 @@ class _DiskThreads:
 
     def _disable_writes(self, error: ReadOnly) -> None:
         self._write_error = f"writes: {os.strerror(errno.EROFS)}"
-        _log.error("writes are disabled until the next restart; pages are still served: %s", error)
+        _log.error("writes are disabled until the next restart; files are still served: %s", error)
 
     def _check(self, inspects: Sequence[Inspect]) -> list[list[int]]:
         for each in inspects:
@@ -600,7 +600,7 @@ class WebServerNode:
         endpoint = self._sockets.endpoints.pages
         announce(settings.data, "webserver", settings.name, endpoint)
         _log.info(
-            "%s serves pages at %s from %s, for the balancer at %s",
+            "%s serves files at %s from %s, for the balancer at %s",
             settings.name, endpoint, settings.data, settings.balancer,
         )  # fmt: skip
         collector.resume()

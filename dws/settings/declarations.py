@@ -113,10 +113,10 @@ DECLARATIONS: Final = (
     Setting("serve.record_max", "DWS_RECORD_MAX", "--record-max SIZE", parse_size, None,
         "Stop recording at this size. The default is 1GiB.", _STORAGE),
     Setting("serve.mode", "DWS_HTTP_MODE", "--mode MODE", parsers.parse_mode, "redirect",
-        "The gateway's mode. redirect sends browsers to the best web server; proxy serves all pages from the"
+        "The gateway's mode. redirect sends browsers to the best web server; proxy serves all files from the"
         " gateway's own address.", ("gateway", CLUSTER), cluster_usage="--http-mode MODE"),
     Setting("serve.max_stale_s", "DWS_MAX_STALE_S", "--max-stale TIME", parsers.parse_max_stale, 0.0,
-        "The maximum staleness of pages served in proxy mode, such as 1s. By default, the latest version is"
+        "The maximum staleness of files served in proxy mode, such as 1s. By default, the latest version is"
         " always served.", ("gateway", CLUSTER)),
     Setting("serve.listings", "DWS_LISTINGS", "--listings", parsers.parse_bool, False,
         "List the contents of folders that have no index.html.", ("webserver", "gateway", CLUSTER)),
@@ -196,7 +196,7 @@ DECLARATIONS: Final = (
     Setting("serve.cluster_secret_file", "DWS_CLUSTER_SECRET_FILE", "", parse_path, None,
         "A file that holds the cluster secret.", (HOST,)),
     Setting("serve.disks", "DWS_DISKS", "--disk DIR...", parse_paths, (),
-        "Also store pages in this directory, which should be on another disk.", (HOST,)),
+        "Also store files in this directory, which should be on another disk.", (HOST,)),
     Setting("serve.no_http", "DWS_NO_HTTP", "--no-http", parsers.parse_bool, False,
         "Run no gateway on this host.", (HOST,)),
     Setting("serve.private_by_default", "DWS_PRIVATE_BY_DEFAULT", "--private-by-default", parsers.parse_bool,
@@ -216,12 +216,12 @@ DECLARATIONS: Final = (
     Setting("serve.buckets", "DWS_BUCKETS", "", parsers.parse_buckets, (),
         "Private buckets that the host creates if they are missing, separated by commas.", (HOST,)),
     Setting("sites", "DWS_SITES", "--site HOST=PREFIX...", parsers.parse_sites, {},
-        "Serve a domain from the pages below a prefix, such as www.example.org=/www. Requires proxy mode.",
+        "Serve a domain from the files below a prefix, such as www.example.org=/www. Requires proxy mode.",
         ("gateway", CLUSTER), cluster_usage=""),
 )  # fmt: skip
 #: Short flags for the most common fields of `Config`, as field: (usage, help). `--set` reaches every field.
 CONFIG_FLAGS: Final = {
-    "copies": ("--copies N", "The number of web servers that store each page; 2 by default."),
+    "copies": ("--copies N", "The number of web servers that store each file; 2 by default."),
     "policy": ("--policy NAME", "How a replica is chosen: least-load, round-robin, random or two-choices."),
     "period_s": ("--period TIME", "The length of the statistics period; 30s by default."),
     "quota_bytes": ("--quota SIZE", "The most that one web server stores, such as 10GiB."),

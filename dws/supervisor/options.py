@@ -99,7 +99,7 @@ def check(options: ClusterOptions) -> None:
         raise ConfigError(f"the number of web servers must be 1 to 1000, got {options.webservers}")
     if options.config.copies > options.webservers:
         raise ConfigError(
-            f"{options.config.copies} copies of each page need as many web servers, but the cluster has"
+            f"{options.config.copies} copies of each file need as many web servers, but the cluster has"
             f" {options.webservers}: raise --webservers or lower --copies"
         )
     if not 1 <= options.balancers <= BALANCERS_MOST:

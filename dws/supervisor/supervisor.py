@@ -174,8 +174,8 @@ class Supervisor:
         if left_out:
             most = max(map(number_of, before))
             raise Refused(
-                f"{self.options.data} has the pages of {most} web servers, but only {self.options.webservers}"
-                f" would be started. Some pages may exist only on {', '.join(left_out)}. Start"
+                f"{self.options.data} has the data of {most} web servers, but only {self.options.webservers}"
+                f" would be started. Some files may exist only on {', '.join(left_out)}. Start"
                 f" {most} web servers, or choose another directory"
             )
 
@@ -365,7 +365,7 @@ class Supervisor:
                 return self._say(f"{site} was not uploaded, because {cause}. Then run `dws put {site}`")
         write_atomic(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
         self._say(
-            f"uploaded {site}: {result.pages:,} pages, {result.bytes:,} bytes, copies {result.copies}, "
+            f"uploaded {site}: {result.pages:,} files, {result.bytes:,} bytes, copies {result.copies}, "
             f"{result.skipped:,} unchanged"
         )
 

@@ -325,10 +325,10 @@ def _report(session: Session, before: Roster, changes: Mapping[str, str], state:
         output.warn(f"{name} does not answer; it applies the change when it is back")
     if PRIVATE in changes and state != "applied":
         output.warn(
-            "pages below new private prefixes may stay public until all hosts have applied the change"
+            "files below new private prefixes may stay public until all hosts have applied the change"
         )
     if COPIES in changes and after.wanted_copies > sum(len(host.servers) for host in after.hosts):
-        output.warn(f"pages get {after.wanted_copies} copies only when the cluster has as many disks")
+        output.warn(f"files get {after.wanted_copies} copies only when the cluster has as many disks")
     elif COPIES in changes and any(
         _servers_without(after, it) < after.wanted_copies for it in after.hosts[1:]
     ):

@@ -28,7 +28,7 @@ recovery_options = stacked(
         help="Recover the newest backup made at or before this date or time (UTC).",
     ),
     reading_options,
-    click.option("--allow-incomplete", is_flag=True, help="Serve even if some pages cannot be recovered."),
+    click.option("--allow-incomplete", is_flag=True, help="Serve even if some files cannot be recovered."),
 )  # fmt: skip
 
 

@@ -33,12 +33,12 @@ _STALLED_S: Final = 120.0
 @click.command(
     epilog="""\b
 Examples:
-  dws host remove dws-3              move its pages, and wait until it is gone
+  dws host remove dws-3              move its files, and wait until it is gone
   dws host remove dws-3 --cancel     keep the host after all
 """
 )
 @click.argument("name")
-@click.option("--force", is_flag=True, help="Remove a dead host even if it may have the last copy of a page.")
+@click.option("--force", is_flag=True, help="Remove a dead host even if it may have the last copy of a file.")
 @fewer_copies_option
 @click.option("--no-wait", is_flag=True, help="Return as soon as the removal has started.")
 @click.option("--cancel", is_flag=True, help="Cancel a removal that has not finished.")
@@ -48,7 +48,7 @@ def remove(
 ) -> None:
     """Remove a live or dead host from the cluster.
 
-    A live host keeps serving until other hosts have taken over its pages. It then stops, and keeps its files.
+    A live host keeps serving until other hosts have taken over its files. It then stops, and keeps its data.
     First take its address out of your DNS records. If it has a vote or the only balancer, another host takes
     that over. With fewer than three hosts left, the cluster is no longer highly available, and stops etcd.
 
@@ -67,7 +67,7 @@ def remove(
             _begin(store, name, force, fewer_copies)
             if not no_wait:
                 _wait(store, host)
-                output.say(f"{host.name} still has the cluster's key file and pages; erase its disks")
+                output.say(f"{host.name} still has the cluster's key file and stored files; erase its disks")
                 output.say(output.printable(survival(observe(store, store.known)).sentence))
             state = "leaving" if no_wait else "removed"
     session.print_result({"name": host.name, "state": state}, f"{host.name} is {state}; see `dws host ls`")
@@ -114,7 +114,7 @@ def _begin(store: RosterStore, name: str, force: bool, fewer_copies: bool) -> No
     if after.balancers == [_named(after, name).balancer.endpoint]:
         output.warn(f"the balancer moves, so native clients of {after.balancers[0]} need its new address")
     if after.copies < before.copies:
-        output.warn(f"the number of copies of each page falls to {after.copies} until another host joins")
+        output.warn(f"the number of copies of each file falls to {after.copies} until another host joins")
     if _count_staying(after) < VOTERS <= _count_staying(before):
         output.warn("only two hosts remain, so the cluster is not highly available until another host joins")
 

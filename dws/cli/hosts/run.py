@@ -82,7 +82,7 @@ class _LogReporter:
     def __init__(self) -> None:
         self.begin("recovery")
 
-    def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "page") -> None:
+    def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "file") -> None:
         self._label, self._total = label, output.counted(total, unit)
         self._done, self._logged_at = 0, time.monotonic()
 
@@ -115,7 +115,7 @@ Examples:
 @host_flags()
 @click.option(
     "--rebuild", is_flag=True,
-    help="Rebuild a lost catalog from the pages on the web servers; see `dws serve balancer --help`.",
+    help="Rebuild a lost catalog from the files on the web servers; see `dws serve balancer --help`.",
 )  # fmt: skip
 @recovery_options
 @pass_session

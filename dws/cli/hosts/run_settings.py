@@ -31,7 +31,7 @@ from patterns.address import plain_host
 
 #: The settings that describe the whole host, with their help. A node reads them only from its own table.
 _OF_THE_HOST: Final = {
-    "serve.data": "The host's directory, for its keys, its pages and its other data. Required.",
+    "serve.data": "The host's directory, for its keys, the stored files and its other data. Required.",
     "serve.name": "The host's name. The default is the machine's name.",
     "serve.bind": "The address at which other hosts reach this one. By default, a first host listens on"
     " 127.0.0.1 until it invites another, and a joining host uses the address that leads to the cluster.",

@@ -41,9 +41,9 @@ fewer_copies_option = click.option(
 @click.group(
     epilog="""\b
 Examples:
-  dws node drain web-3        move its pages to other servers, so that it can be stopped
+  dws node drain web-3        move its files to other servers, so that it can be stopped
   dws node drain shop         let an app finish its requests, and send it no new ones
-  dws node pause web-3        allow a reboot without re-replicating its pages
+  dws node pause web-3        allow a reboot without re-replicating its files
   dws node resume web-3       cancel a drain or a pause
   dws node forget web-3       remove a dead server from the cluster
 """
@@ -69,7 +69,7 @@ Examples:
 def drain(session: Session, /, name: str, no_wait: bool, fewer_copies: bool, number: int | None) -> int:
     """Drain a web server or app, and wait until it is safe to stop.
 
-    A draining server keeps serving its pages while they are copied to other servers, and gets no new pages. A
+    A draining server keeps serving its files while they are copied to other servers, and gets no new files. A
     draining app gets no new requests, and is safe to stop once it has finished the current ones.
 
     Ctrl-C stops waiting, but the drain continues. Run the command again to keep waiting, or `dws node resume`
@@ -128,7 +128,7 @@ class _Drain:
                 raise Refused(f"{reply.repair.text}. {server.name} keeps draining once you add or free space")
             return False
         self._end(
-            f"{server.name} is safe to stop: all its pages are on other servers. To remove it permanently,"
+            f"{server.name} is safe to stop: all its files are on other servers. To remove it permanently,"
             f" stop it and run `{command_text(self._session, 'node', 'forget', server.name)}`"
         )
         return True
@@ -178,10 +178,10 @@ class _AppDrain(_Drain):
 
 def _death_message(server: ServerStatus) -> str:
     if server.to_move:
-        return f"{server.name} died with {server.to_move:,} pages left to move; restart it"
+        return f"{server.name} died with {server.to_move:,} files left to move; restart it"
     if not is_emptied(server):
-        return f"{server.name} is dead, and the balancer does not know which pages it stores; restart it"
-    return f"{server.name} is dead; all its pages are on other servers"
+        return f"{server.name} is dead, and the balancer does not know which files it stores; restart it"
+    return f"{server.name} is dead; all its files are on other servers"
 
 
 @node.command(
@@ -205,9 +205,9 @@ Examples:
 @_number_option
 @client_command
 def pause(session: Session, /, name: str, for_s: float, number: int | None) -> None:
-    """Let a web server go offline without re-replicating its pages.
+    """Let a web server go offline without re-replicating its files.
 
-    Use this for a reboot. Reads switch to the other copies immediately, and the server's pages have one copy
+    Use this for a reboot. Reads switch to the other copies immediately, and the server's files have one copy
     fewer until it is back. The pause ends when its time is up, on `dws node resume`, or when the balancer
     restarts.
     """
@@ -224,7 +224,7 @@ def pause(session: Session, /, name: str, for_s: float, number: int | None) -> N
 def resume(session: Session, /, name: str, number: int | None) -> None:
     """Cancel a drain or a pause.
 
-    A web server gets new pages again, and its copies count as replicas again. An app gets requests again.
+    A web server gets new files again, and its copies count as replicas again. An app gets requests again.
     """
     with session.client() as client:
         reply = client.resume(name, number or 0)
@@ -235,19 +235,19 @@ def resume(session: Session, /, name: str, number: int | None) -> None:
     epilog="""\b
 Examples:
   dws node forget web-3
-  dws node forget web-3 --force     even if it may have the last copy of a page
+  dws node forget web-3 --force     even if it may have the last copy of a file
   dws node forget balancer-2        remove a balancer whose host was replaced
   dws node forget http://192.0.2.7:8080    stop reporting the gateway that ran there
 """
 )
 @click.argument("name")
-@click.option("--force", is_flag=True, help="Forget the server even if it may have the last copy of a page.")
+@click.option("--force", is_flag=True, help="Forget the server even if it may have the last copy of a file.")
 @_number_option
 @client_command
 def forget(session: Session, /, name: str, force: bool, number: int | None) -> None:
     """Remove a dead web server, balancer, gateway or console from the cluster.
 
-    If a forgotten web server comes back, it joins as a new server with the pages that it has. A forgotten
+    If a forgotten web server comes back, it joins as a new server with the files that it has. A forgotten
     balancer rejoins as a follower. If several nodes have the same name, specify a balancer by its address,
     and a gateway or console by its URL.
     """

@@ -27,18 +27,18 @@ _POLL_INTERVAL_S: Final = 0.5
 Examples:
   dws rebalance              wait until each server stores about its fair share
   dws rebalance --no-wait    start and return; `dws status` shows the progress
-  dws rebalance --stop       stop moving pages
+  dws rebalance --stop       stop moving files
 """
 )
 @click.option("--stop", is_flag=True, help="Stop a running rebalance.")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the rebalance has started.")
 @client_command
 def rebalance(session: Session, /, stop: bool, no_wait: bool) -> int:
-    """Spread pages evenly over all web servers.
+    """Spread files evenly over all web servers.
 
     Use this after adding servers. Each server's target is the average amount of data, unless keeping copies
     in separate failure domains requires more or less. For example, with two regions, a server that is alone
-    in its region stores every page.
+    in its region stores every file.
 
     A new copy is created before an old one is deleted. Repairs take priority, and a rebalance uses the same
     limits on concurrent copies. Ctrl-C stops waiting, but the rebalance continues until `dws rebalance

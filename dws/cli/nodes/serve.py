@@ -68,7 +68,7 @@ def _response_timeout(text: str) -> float:
 _app_options = stacked(
     click.option(
         "--at", metavar="PREFIX", required=True,
-        help="Serve all URLs below this prefix, such as /shop. With /, serve the URLs that have no page.",
+        help="Serve all URLs below this prefix, such as /shop. With /, serve the URLs that have no file.",
     ),
     click.option(
         "--threads", type=click.IntRange(1, 4096), metavar="N",
@@ -111,7 +111,7 @@ Examples:
       --peers etcd://192.0.2.11:2379,192.0.2.12:2379,192.0.2.13:2379
 """,
 )
-@click.option("--rebuild", is_flag=True, help="Rebuild the catalog from the pages on the web servers.")
+@click.option("--rebuild", is_flag=True, help="Rebuild the catalog from the files on the web servers.")
 # A host's agent writes the copies and the peers to this file, which takes precedence over the settings.
 @click.option("--directives", type=LocalPath(path_type=Path), hidden=True)
 @_node_command("balancer")
@@ -157,7 +157,7 @@ Examples:
 def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run a web server.
 
-    It stores pages in its data directory, which also holds its permanent identity in the cluster.
+    It stores files in its data directory, which also holds its permanent identity in the cluster.
     """
     values = _node_values(session, "webserver", pairs)
     record = _recording(session, values)
@@ -233,7 +233,7 @@ Examples:
 )
 @_node_command("s3")
 def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
-    """Run an S3 gateway. Buckets are top-level folders, and objects are pages.
+    """Run an S3 gateway. Buckets are top-level folders, and objects are the files in them.
 
     Create access keys with `dws access-key create`; a cluster without keys accepts any access key. S3
     gateways are stateless, so you can run any number of them. With --data, the gateway writes its URL to

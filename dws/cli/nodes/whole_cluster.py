@@ -38,7 +38,7 @@ _ONLY_FLAGS: Final = {"serve.bind": "--host"} | {
 @click.group(
     epilog="""\b
 Examples:
-  dws cluster run                            four web servers and a gateway, pages in ./dws-data
+  dws cluster run                            four web servers and a gateway, data in ./dws-data
 """
 )
 def cluster() -> None:
@@ -50,7 +50,7 @@ def cluster() -> None:
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="""\b
 Examples:
-  dws cluster run                            four web servers, pages in ./dws-data
+  dws cluster run                            four web servers, data in ./dws-data
   dws cluster run --webservers 8 --copies 3 --data /srv/dws
   dws cluster run --balancers 3              survives a balancer failure; needs etcd
   dws cluster run --port 0 --site ./site     free ports, and an initial site
@@ -71,7 +71,7 @@ Examples:
 )  # fmt: skip
 @click.option(
     "--data", metavar="DIR", type=LocalPath(path_type=Path),
-    help="The directory for the pages, the catalog, the logs and cluster.json."
+    help="The directory for the stored files, the catalog, the logs and cluster.json."
     "  [env DWS_DATA; default ./dws-data]",
 )  # fmt: skip
 @click.option(
@@ -86,7 +86,7 @@ Examples:
 )  # fmt: skip
 @click.option(
     "--webserver-port", metavar="PORT", type=parse_port, default="0",
-    help="Give the web servers fixed ports: three each, for pages, jobs and HTTP, counting up from this one."
+    help="Give the web servers fixed ports: three each, for files, jobs and HTTP, counting up from this one."
     " By default, free ports are picked.",
 )  # fmt: skip
 @click.option(
@@ -115,7 +115,7 @@ Examples:
 )  # fmt: skip
 @click.option(
     "--rebuild", is_flag=True,
-    help="Rebuild the catalog from the pages on the web servers; see `dws serve balancer --help`.",
+    help="Rebuild the catalog from the files on the web servers; see `dws serve balancer --help`.",
 )  # fmt: skip
 @click.option(
     "--record", metavar="DIR", type=LocalPath(file_okay=False, path_type=Path),
@@ -137,7 +137,7 @@ def run(
 ) -> int:  # fmt: skip
     """Run balancers, web servers and an HTTP gateway on this host, until Ctrl-C or SIGTERM.
 
-    Pages persist in the data directory, and are served again after a restart. The exit codes are those of
+    Files persist in the data directory, and are served again after a restart. The exit codes are those of
     `dws --help`.
     """
     _check_variables(session.settings)

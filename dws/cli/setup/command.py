@@ -32,7 +32,7 @@ Examples:
   dws setup --acme you@example.org --hostname dws.example.org
   dws setup                           a new cluster, for a reverse proxy on this host
   dws setup --join INVITATION         on a new host, after `dws host invite` on another
-  dws setup --disk /mnt/second/dws    also store pages on another disk
+  dws setup --disk /mnt/second/dws    also store files on another disk
   dws setup --from-backup s3://backups/dws
 """,
 )
@@ -64,13 +64,13 @@ Examples:
 @click.option("--join", metavar="INVITATION", help="Join a cluster with the output of its `dws host invite`.")
 @click.option(
     "--disk", "disks", metavar="DIR", multiple=True, type=LocalPath(path_type=Path, file_okay=False),
-    help="Also store pages in this directory, which should be on another disk. Repeatable.",
+    help="Also store files in this directory, which should be on another disk. Repeatable.",
 )  # fmt: skip
 @click.option("--name", metavar="NAME", default="", help="The host's name.  [default: the machine's name]")
 @click.option("--place", metavar="PLACE", help="The host's failure domain, such as its data centre.")
 @click.option(
     "--copies", metavar="N", type=click.IntRange(2, 16),
-    help="Raise the number of copies of every page.  [default: 1 on one host, and 2 on more]",
+    help="Raise the number of copies of every file.  [default: 1 on one host, and 2 on more]",
 )  # fmt: skip
 @click.option("--peers", metavar="ETCD", help="Use an etcd that you run, such as etcd://HOST,HOST,HOST.")
 @click.option(

@@ -159,7 +159,7 @@ def _web_servers(units: list[str], common_text: str) -> dict[str, Settings]:
             servers[unit.removeprefix(WEBSERVER)] = _settings_with(text)
     if not servers:
         raise Refused(
-            "dws.service always stores pages, but this host has no web server. Keep its services as they are,"
+            "dws.service always stores files, but this host has no web server. Keep its services as they are,"
             f" or first run: systemctl enable --now {WEBSERVER}NAME"
         )
     return servers

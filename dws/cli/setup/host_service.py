@@ -64,7 +64,7 @@ def _report_running(status: ClusterStatus, front: Front | None, address: str) ->
     """Describe the cluster and this host's gateway. `address` is where the host's nodes listen."""
     live = sum(server.state == ALIVE for server in status.servers)
     copies = output.counted(status.copies, "copy")
-    output.say(f"dws is running: {output.counted(live, 'web server')}, {copies} of each page")
+    output.say(f"dws is running: {output.counted(live, 'web server')}, {copies} of each file")
     if front:
         _report_gateway(front)
     if (found := find_file(os.environ, Path())) != SYSTEM_FILE:
@@ -292,7 +292,7 @@ def _obstacle(seen: Snapshot, copies: int) -> str:
 
 def _settled(store: RosterStore, seen: Snapshot) -> Snapshot:
     """Give the cluster some time to take this host into use, and return its state after that."""
-    output.say("waiting for the cluster to copy its pages and to share out its roles")
+    output.say("waiting for the cluster to copy its files and to share out its roles")
     deadline = time.monotonic() + _SETTLE_TIMEOUT_S
     while _is_improving(seen) and time.monotonic() < deadline:
         time.sleep(_POLL_S)

@@ -92,15 +92,15 @@ def _needed_for_pages(seen: Observation, roster: Roster, host: Host, force: bool
 
 
 def _may_have_last_copies(seen: Observation, host: Host, states: set[str]) -> str:
-    remedy = "Bring it back, or accept the loss of these pages with --force"
+    remedy = "Bring it back, or accept the loss of these files with --force"
     was_rebuilt = seen.status.epoch >= REBUILD_EPOCH_STEP
     if was_rebuilt and not states and host.state is HostState.ACTIVE:
-        return f"it may have pages that the rebuild of the catalog has missed. {remedy}"
+        return f"it may have files that the rebuild of the catalog has missed. {remedy}"
     # After a start, the balancer counts every server as joining, and knows no copies until they have synced.
     answering = (it for it in seen.roster.hosts if it.id in seen.reports)
     is_synced = all(server.state != JOINING for it in answering for server in seen.servers_of(it))
     if (lost := seen.status.unavailable_pages) and (DEAD in states or (JOINING in states and is_synced)):
-        return f"it may have the last copy of pages that have no live copy ({lost:,}). {remedy}"
+        return f"it may have the last copy of files that have no live copy ({lost:,}). {remedy}"
     return ""
 
 
@@ -135,7 +135,7 @@ def _empty(seen: Observation, host: Host, server: ServerStatus) -> Steps:
         yield DrainServer(f"draining {server.name}", server, host.accepts_fewer_copies)
     elif not is_emptied(server):
         reason = f": {seen.status.repair.text}" if seen.status.repair.text else ""
-        yield Wait(f"the pages of {server.name} to move ({server.to_move:,} left{reason})")
+        yield Wait(f"the files of {server.name} to move ({server.to_move:,} left{reason})")
 
 
 def _may_want_more_copies(seen: Observation) -> bool:

@@ -47,7 +47,7 @@ def survival(seen: Snapshot) -> Survival:
         sentence = f"The cluster survives the failure of any {one_host}. {repair_shortage(seen)}"
         return Survival(sentence.rstrip(), survives_any_host=True)
     effects = ", and ".join(f"without {_names(them, 'or')} {outage}" for outage, them in outages.items())
-    return Survival(f"Every page keeps a copy if {one_host} fails, but {effects}.")
+    return Survival(f"Every file keeps a copy if {one_host} fails, but {effects}.")
 
 
 def _present_failure(seen: Snapshot, status: ClusterStatus) -> str:
@@ -86,8 +86,8 @@ def _risk_to_pages(seen: Snapshot, status: ClusterStatus) -> str:
     ):
         return ""
     return (
-        "Every page keeps a copy after the failure of any one disk, but the failure of a host can lose data,"
-        " because one host may have all copies of a page."
+        "Every file keeps a copy after the failure of any one disk, but the failure of a host can lose data,"
+        " because one host may have all copies of a file."
     )
 
 
@@ -165,7 +165,7 @@ def repair_shortage(seen: Snapshot) -> str:
 
 
 def _pages_have(count: int) -> str:
-    return "1 page has" if count == 1 else f"{count:,} pages have"
+    return "1 file has" if count == 1 else f"{count:,} files have"
 
 
 def _names(hosts: Sequence[Host], conjunction: str) -> str:

@@ -121,7 +121,7 @@ class Rollout:
         elif pending and not self._has_turn(roster) and (cause := stop_cause(roster, seen.holder)):
             problem = f"it keeps the old value of {names}, because {cause}"
             if PRIVATE in pending:
-                problem += ". Pages below new private prefixes may still be public"
+                problem += ". Files below new private prefixes may still be public"
         return RolloutReport(digest_of(roster.settings), pending, self._failure, problem)
 
     def _has_turn(self, roster: Roster) -> bool:

@@ -58,7 +58,7 @@ class EventGate:
         if not (is_cold := self._read_ahead.is_cold(footprint)) and not self._must_wait(footprint):
             return event
         if self._delayed_pages >= _DELAYED_PAGES_MAX and not isinstance(event, Answered):
-            text = f"the balancer is busy: requests for {self._delayed_pages:,} pages are waiting"
+            text = f"the balancer is busy: requests for {self._delayed_pages:,} files are waiting"
             return Answer(event.token, Error(TryAgain.code, text, _ROUND_S))
         self._delayed_pages += _SMALL_PAGES + len(footprint.pages)
         self._delayed.append(_Delayed(event, footprint, self._read_ahead.read(footprint) if is_cold else []))

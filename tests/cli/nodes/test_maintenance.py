@@ -46,9 +46,9 @@ def test_node_drain_json_prints_one_line_per_poll(run: Run, statuses: list[Any])
 @pytest.mark.parametrize(
     ("last", "text"),
     [
-        (drained(3, "dead"), "died with 3 pages left to move"),
-        (drained(0, "dead"), "all its pages are on other servers"),
-        (drained(0, "dead", incarnation=0), "does not know which pages it stores"),
+        (drained(3, "dead"), "died with 3 files left to move"),
+        (drained(0, "dead"), "all its files are on other servers"),
+        (drained(0, "dead", incarnation=0), "does not know which files it stores"),
         (drained(3, "alive", draining=False), "was cancelled"),
     ],
 )

@@ -166,7 +166,7 @@ def test_uploaded_directory_downloads_unchanged_after_a_cluster_restart(tmp_path
             ("balancer", "balancer"), ("web-1", "webserver"), ("web-2", "webserver"),
         ]  # fmt: skip
         assert all(node["endpoint"] in cluster.output for node in described["nodes"])
-        assert "1 pages" in cluster.output
+        assert "1 files" in cluster.output
         assert command(cluster.endpoint, "get", "/page", "-o", "-").stdout_bytes == b"first"
         command(cluster.endpoint, "rm", "/page")
         try_commands(partial(command, cluster.endpoint), tmp_path, files)
@@ -281,7 +281,7 @@ def test_startup_error_names_the_port_that_is_in_use(tmp_path: Path) -> None:
     ("flags", "says"),
     [
         ("--webservers 0", "must be 1 to 1000"),
-        ("--webservers 1", "2 copies of each page need as many web servers"),
+        ("--webservers 1", "2 copies of each file need as many web servers"),
         ("--copies 0", "1 <= copies <= 16"),
         ("--policy best", "least-load"),
         ("--period nothing", "nothing"),

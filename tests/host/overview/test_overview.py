@@ -93,8 +93,8 @@ def test_failed_nodes_on_running_hosts_make_the_cluster_vulnerable(nodes, count,
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"page_copies": [0, 4, 5, 0]}, "4 pages have only one copy"),
-        ({"page_copies": [1, 0, 8, 0]}, "1 page has no live copy"),
+        ({"page_copies": [0, 4, 5, 0]}, "4 files have only one copy"),
+        ({"page_copies": [1, 0, 8, 0]}, "1 file has no live copy"),
         ({"etcd": []}, "etcd is unknown"),
         ({"log": "no quorum"}, "cannot use etcd"),
     ],
