@@ -27,7 +27,7 @@ from dws.nodes.balancer_node import (
     make_balancer,
     release_closed_node,
 )
-from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
+from dws.nodes.catalog.scrubber import ArchiveUpkeep
 from dws.nodes.catalog.self_repair import repair_if_damaged
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_sharing import CatalogSharing

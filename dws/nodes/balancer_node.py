@@ -43,9 +43,8 @@ from dws.balancer.retired import Retired
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.checks import is_small
 from dws.nodes.bad_frames import refuse
-from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
 from dws.nodes.catalog.event_gate import Message
-from dws.nodes.catalog.scrubber import CatalogScrubber
+from dws.nodes.catalog.scrubber import ArchiveUpkeep, CatalogScrubber
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.decision_log import DecisionLog, Handle, Used

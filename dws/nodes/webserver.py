@@ -29,10 +29,9 @@ from dws.errors import BadRequest, Full, Refused, TryAgain
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
-from dws.nodes.pending_io import PendingIo
 from dws.nodes.process_stats import LiveCounters, ProcessStats, disk_stats
 from dws.nodes.reactor_calls import reactor_calls
-from dws.nodes.read_pool import Contents, DiskRequest, ReadPool
+from dws.nodes.read_pool import Contents, DiskRequest, PendingIo, ReadPool
 from dws.protocol import messages
 from dws.protocol.addresses import is_wildcard, split_list
 from dws.protocol.config import Config

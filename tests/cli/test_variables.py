@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dws.cli.hosts import run_checks
-from dws.cli.hosts.run_provisions import read_provisions
+from dws.cli.hosts.run_settings import read_provisions
 from dws.cli.nodes import whole_cluster
 from dws.cli.program import program
 from dws.errors import ConfigError, Refused

@@ -1,6 +1,6 @@
 """What a web server's shell tells of its disk: ages of good reads and writes, and what the disk owes."""
 
-from dws.nodes.pending_io import PendingIo
+from dws.nodes.read_pool import PendingIo
 
 
 def test_idle_disk_reports_zero_wait_and_the_age_of_its_last_success() -> None:

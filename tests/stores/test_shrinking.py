@@ -19,7 +19,7 @@ from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.repair import repair_from_archive
 from dws.catalog.layout import OUTCOMES, PAGES
 from dws.catalog.tables import scan
-from dws.nodes.catalog import archive_upkeep
+from dws.nodes.catalog import scrubber
 from dws.protocol.limits import KIB, MIB
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import SyncFailed, open_environment
@@ -187,11 +187,11 @@ def deleted_but_open(directory, pid="self"):
 def test_catalog_shrinks_with_its_second_copy_while_it_takes_writes(tmp_path, monkeypatch):
     monkeypatch.setattr(shrinking, "SETTLE_S", 0)
     monkeypatch.setattr(shrinking, "_PAUSE_S", 0)
-    monkeypatch.setattr(archive_upkeep, "_GAIN_MIN_BYTES", 128 * KIB)
+    monkeypatch.setattr(scrubber, "_GAIN_MIN_BYTES", 128 * KIB)
     names = [f"/{number:0900}" for number in range(600)]
     with closing(LmdbCatalogStore(tmp_path)) as store:
         store.commit([decision(1, [*map(record, names)])], 1)
-        (upkeep := archive_upkeep.ArchiveUpkeep(store)).maintain_now()
+        (upkeep := scrubber.ArchiveUpkeep(store)).maintain_now()
         store.commit([decision(2, removes=names[5:])], 1)
         before = [it.stat().st_size for it in (tmp_path / "catalog.mdb", Archive(tmp_path).snapshot)]
         old_bytes, view = used_bytes(store.file.environment), FileView(store.file)

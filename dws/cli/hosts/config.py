@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Final
 
 import click
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.cli import exits, output
 from dws.cli.hosts.connection import host_command, host_directory, open_roster
-from dws.cli.nodes.https_settings import check_roots
+from dws.cli.nodes.node_settings import check_roots
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, warn_of_unit
 from dws.errors import ConfigError, Conflict
@@ -21,8 +22,8 @@ from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
-from dws.host.rollout.progress import Progress, is_turn_stuck, progress_of
-from dws.host.rollout.rules import PATIENCE_S, REMEDY, RETURN_S
+from dws.host.report import RolloutReport
+from dws.host.rollout.rules import PATIENCE_S, REMEDY, RETURN_S, stop_cause
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import (
@@ -36,6 +37,7 @@ from dws.host.shared_settings import (
     PEERS,
     PRIVATE,
     config_pairs,
+    digest_of,
     name_of,
     settings_of,
     with_settings,
@@ -63,6 +65,50 @@ _HOST_DEFAULTS: Final = {
     HOSTNAME: LOCALHOST, COPIES: "auto", PEERS: "none", ACME_CA: "", "config.scrub_every_s": "auto",
     **HOST_CONFIG,
 }  # fmt: skip
+
+
+class Progress(Struct, frozen=True):
+    """The hosts by name, grouped by their progress.
+
+    Attributes:
+        pending: The keys that each host has not applied. They are unknown until it has seen the change.
+        holder: The host that has the turn for the wanted settings, or "".
+        stopped: Why the change has stopped, or "".
+    """
+
+    applied: list[str]
+    pending: dict[str, tuple[str, ...]]
+    silent: list[str]
+    holder: str
+    stopped: str
+
+
+def progress_of(seen: Snapshot) -> Progress:
+    roster, digest = seen.roster, digest_of(seen.roster.settings)
+    applied, pending = [], {}
+    for host in roster.hosts:
+        if (report := seen.reports.get(host.id)) is None:
+            continue
+        if (own := report.rollout) and (own.pending or own.failure or own.digest != digest):
+            pending[host.name] = own.pending
+        else:
+            applied.append(host.name)
+    holder = roster.host(roster.turn.host_id) if roster.turn and roster.turn.digest == digest else None
+    holders_report = _holders_report(seen)
+    if (stopped := stop_cause(roster, holders_report)) and holders_report:
+        stopped += f" ({holders_report.failure})"
+    return Progress(applied, pending, [it.name for it in seen.silent], holder.name if holder else "", stopped)
+
+
+def is_turn_stuck(seen: Snapshot) -> bool:
+    """Return True unless a host is at work in its turn."""
+    report = _holders_report(seen)
+    return report is None or bool(report.failure)
+
+
+def _holders_report(seen: Snapshot) -> RolloutReport | None:
+    report = seen.reports.get(seen.roster.turn.host_id) if seen.roster.turn else None
+    return report.rollout if report else None
 
 
 def key_of(typed: str) -> str:

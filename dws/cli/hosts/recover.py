@@ -15,7 +15,7 @@ from dws.cli.hosts.connection import host_command, saved_host
 from dws.cli.prompts import confirm, preview, require_terminal, yes_option
 from dws.cli.session import Session
 from dws.errors import Refused, TimedOut, TryAgain, Unreachable
-from dws.host.coordinator.recovery import recovered
+from dws.host.coordinator.votes import recovered
 from dws.host.copy_recovery import prefers_copy, request_promotion
 from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry

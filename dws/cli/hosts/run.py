@@ -13,10 +13,15 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.hosts.from_backup import pending_recovery, recovery_options, recovery_request, report_recovered
-from dws.cli.hosts.run_checks import check_address, check_directory, check_new_host, check_settings
-from dws.cli.hosts.run_minio import check_minio_variables, check_minio_volumes
-from dws.cli.hosts.run_provisions import hide_secrets
-from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_options
+from dws.cli.hosts.run_checks import (
+    check_address,
+    check_directory,
+    check_minio_variables,
+    check_minio_volumes,
+    check_new_host,
+    check_settings,
+)
+from dws.cli.hosts.run_settings import check_variables, given, hide_secrets, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session

@@ -3,17 +3,18 @@
 A host reads the same keys as `dws serve`, so the settings file of single nodes keeps its meaning.
 """
 
+import os
 import socket
 from typing import Any, Final
 
 import click
 
 from dws.cli import output
-from dws.cli.hosts.run_provisions import read_provisions, value_or_file
-from dws.cli.nodes.node_settings import Values, resolve, setting_flags
-from dws.cli.nodes.unused_variables import warn_of_unused
+from dws.cli.hosts.run_checks import MINIO_SECRETS
+from dws.cli.nodes.node_settings import Values, resolve, setting_flags, warn_of_unused
 from dws.cli.session import Decorator, Session
-from dws.errors import ConfigError
+from dws.cli.tenancy.credential_files import credential_text, is_placeholder
+from dws.errors import BadRequest, ConfigError
 from dws.host.agent.options import HostOptions
 from dws.host.directory import HostDirectory
 from dws.host.joining.host_list import host_list
@@ -22,11 +23,14 @@ from dws.primitives.pasted import decode_text
 from dws.protocol.addresses import split_list
 from dws.protocol.config import PROXY
 from dws.runtime import cgroups
+from dws.runtime.variables import BACKUP_KEY_VARIABLE
 from dws.settings.declarations import DECLARED, HOST, as_text, declared_for
 from dws.settings.parsers import workers_for
-from dws.settings.resolution import CONFIG_FIELDS
+from dws.settings.resolution import CONFIG_FIELDS, Settings
 from dws.supervisor.node_group import BALANCER, CONSOLE, GATEWAY, S3, WEBSERVER
 from dws.supervisor.options import fault_of_port
+from dws.tenancy.provisioning import Provisions, RootLogin
+from dws.tenancy.validation import check_credentials
 from patterns.address import plain_host
 
 #: The settings that describe the whole host, with their help. A node reads them only from its own table.
@@ -50,6 +54,9 @@ _OTHER_DEFAULTS: Final = {
 }
 #: Global flags that choose a cluster to connect to.
 _CLIENT_KEYS: Final = ("balancer", "key", "keys", "timeout_s")
+
+_USER: Final = "serve.root_user"
+_PASSWORD: Final = "serve.root_password"
 
 
 def host_flags() -> Decorator:
@@ -191,3 +198,69 @@ def _shared(session: Session, config: dict[str, str]) -> dict[str, str]:
         values[key] = ""
     values |= {f"config.{name}": text for name, text in config.items() if name not in LOCAL_CONFIG}
     return {key: as_text(value) for key, value in values.items() if value is not None}
+
+
+def read_provisions(settings: Settings, is_private_by_default: bool | None = None) -> Provisions:
+    """Return the root login and the buckets. Raises ConfigError, which never quotes the password."""
+    return Provisions(_root_login(settings), settings.get("serve.buckets"), is_private_by_default)
+
+
+def hide_secrets() -> None:
+    """Remove the secrets from this process's environment, so that no child process inherits them."""
+    own = (DECLARED[key].variable for key in (_PASSWORD, "serve.cluster_secret"))
+    for variable in (*own, BACKUP_KEY_VARIABLE, *MINIO_SECRETS):
+        os.environ.pop(variable, None)
+
+
+def _root_login(settings: Settings) -> RootLogin | None:
+    user, password = value_or_file(settings, _USER), value_or_file(settings, _PASSWORD)
+    if not (user or password):
+        return None
+    if not (user and password):
+        missing = DECLARED[_PASSWORD if user else _USER].variable
+        raise ConfigError(
+            f"the root key needs a user and a password, and neither has a default; set {missing} or"
+            f" {missing}_FILE"
+        )
+    try:
+        check_credentials(user, password)
+    except BadRequest as error:
+        raise ConfigError(
+            f"invalid DWS_ROOT_USER (the id) or DWS_ROOT_PASSWORD (the secret): {error}"
+        ) from None
+    if is_placeholder(password):
+        raise ConfigError(
+            "DWS_ROOT_PASSWORD is an unexpanded variable or a placeholder; set the password itself"
+        )
+    if password[0] == password[-1] and password[0] in "'\"":
+        raise ConfigError(
+            "DWS_ROOT_PASSWORD is in quotes, which `--env-file` and the lists in compose files keep as a part"
+            " of the value; remove them"
+        )
+    return RootLogin(user, password)
+
+
+def value_or_file(settings: Settings, key: str) -> str:
+    """Return a setting, or the content of the file that its `_file` setting names.
+
+    The file's mode is not checked, because container runtimes mount secrets as 0444 or 0644 by default.
+    """
+    variable, path = DECLARED[key].variable, settings.get(f"{key}_file")
+    value: str = settings.get(key)
+    if path is None:
+        return value
+    if value:
+        raise ConfigError(f"both {variable} and {variable}_FILE are set; remove one of them")
+    try:
+        with path.open("rb") as file:
+            text = credential_text(file, f"{variable}_FILE: {path}").strip()
+    except OSError as error:
+        # A path that does not exist may be the password itself, in the wrong variable.
+        shown = path if os.path.lexists(path) or (path.is_absolute() and len(path.parts) > 2) else "its file"
+        advice = "give its full path, such as /run/secrets/NAME"
+        if isinstance(error, PermissionError):
+            advice = f"let user {os.getuid()} read it"
+        raise ConfigError(f"{variable}_FILE: cannot read {shown}: {error.strerror}; {advice}") from None
+    if len(text.splitlines()) != 1:
+        raise ConfigError(f"{variable}_FILE: {path} must have one line, but has {len(text.splitlines())}")
+    return text

@@ -1,12 +1,13 @@
 """The options of the commands that start nodes, and the validation of their values."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 from msgspec import Struct
 
+from dws.cli import output
 from dws.cli.session import Decorator, Session, setting_option, stacked, warn_of_unit
 from dws.errors import ConfigError, Refused
 from dws.protocol.config import PROXY, REDIRECT
@@ -15,16 +16,24 @@ from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import (
     CLUSTER,
     CONFIG_FLAGS,
+    DECLARATIONS,
     Setting,
     config_setting,
     declared_for,
     uses_cluster_certificates,
 )
+from dws.settings.resolution import Settings
+from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, NO_PORT, HttpsSettings
 
 _Struct = TypeVar("_Struct", bound=Struct)
 
 #: The parsed settings by field name. Each has the type that its parser returns.
 Values = dict[str, Any]
+
+#: A shell often has these for the client commands that follow.
+_CLIENT_KEYS: Final = ("balancer", "timeout_s", "key", "gateway", "token", "allow_http", "profile")
+
+_GATEWAY_PORT: Final = 8080
 
 
 def node_options(role: str) -> Decorator:
@@ -116,3 +125,67 @@ def build(kind: type[_Struct], values: Mapping[str, Any], **overrides: object) -
     if "access_log" in values:
         fields["access_log"] = _access_log(values)
     return kind(**{name: fields[name] for name in kind.__struct_fields__ if fields.get(name) is not None})
+
+
+def warn_of_unused(
+    settings: Settings, command: str, used: Collection[str], flags: Mapping[str, str] | None = None
+) -> None:
+    """Warn of each variable whose setting key is not in `used`. `flags` has the flags to suggest, by key.
+
+    They are not errors, because the nodes of a host often share one environment.
+    """
+    for variable in settings.unknown_variables():
+        output.warn(f"unknown variable {variable} has no effect")
+    for setting in DECLARATIONS:
+        if setting.key in (*used, *_CLIENT_KEYS) or not settings.has_variable(setting.key):
+            continue
+        text = f"{setting.variable} has no effect on `{command}`"
+        if flags and setting.key in flags:
+            text += f"; use {flags[setting.key]}"
+        output.warn(text)
+
+
+def https_settings(role: str, values: Values, *, has_keys: bool) -> HttpsSettings:
+    """Return the HTTPS settings of a gateway, a console or a whole cluster. Raises ConfigError."""
+    acme, directory, roots = values["acme"], values["acme_directory"], values["acme_ca"]
+    uses_cluster = uses_cluster_certificates(values)
+    is_https = uses_cluster or bool(values["tls_cert"])
+    if not acme and (directory or roots):
+        raise ConfigError("--acme-directory and --acme-ca require --acme EMAIL")
+    if uses_cluster and not has_keys:
+        raise ConfigError(
+            "--acme and --https require a cluster with keys, which encrypt the certificates' private keys."
+            " Add --keys; see `dws keys --help`"
+        )
+    if roots is not None:
+        check_roots(roots)
+    redirect_port = values["redirect_port"]
+    if redirect_port is None:
+        # An S3 gateway or a console usually shares its host with an HTTP gateway, which then has port 80.
+        redirect_port = HTTP_PORT if uses_cluster and role not in ("s3", "console") else NO_PORT
+    if redirect_port != NO_PORT and not is_https:
+        raise ConfigError("--redirect-port requires HTTPS: add --acme, --https or --tls-cert")
+    return HttpsSettings(
+        is_https=is_https, acme=acme, acme_directory=directory, acme_ca=roots, redirect_port=redirect_port
+    )
+
+
+def gateway_port(given: int | None, values: Values, https: HttpsSettings) -> int:
+    """Return the HTTP gateway's main port: `given`, or else the default. Raises ConfigError."""
+    default = HTTPS_PORT if uses_cluster_certificates(values) else _GATEWAY_PORT
+    port = default if given is None else given
+    if port and port == https.redirect_port:
+        raise ConfigError(
+            f"port {port} cannot serve both HTTPS and the redirects to it; use {HTTPS_PORT} for HTTPS"
+        )
+    return port
+
+
+def check_roots(path: Path) -> None:
+    import ssl
+
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
+    except OSError as error:
+        reason = "it contains no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
+        raise ConfigError(f"--acme-ca: cannot use {path}: {reason}") from None

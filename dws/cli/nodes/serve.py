@@ -17,9 +17,17 @@ import click
 from dws.auth.profiles import has_profiles
 from dws.cli import times
 from dws.cli.local_path import LocalPath
-from dws.cli.nodes.https_settings import gateway_port, https_settings
-from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, refuse_root, resolve
-from dws.cli.nodes.unused_variables import warn_of_unused
+from dws.cli.nodes.node_settings import (
+    Values,
+    build,
+    check_http_files,
+    gateway_port,
+    https_settings,
+    node_options,
+    refuse_root,
+    resolve,
+    warn_of_unused,
+)
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.cli.tenancy.group_options import group_option, hash_by_option

@@ -10,9 +10,15 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.local_path import PATH_TEXT, LocalPath
-from dws.cli.nodes.https_settings import gateway_port, https_settings
-from dws.cli.nodes.node_settings import check_http_files, node_options, refuse_root, resolve
-from dws.cli.nodes.unused_variables import warn_of_unused
+from dws.cli.nodes.node_settings import (
+    check_http_files,
+    gateway_port,
+    https_settings,
+    node_options,
+    refuse_root,
+    resolve,
+    warn_of_unused,
+)
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError

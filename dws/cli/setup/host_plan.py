@@ -16,8 +16,7 @@ from dws.cli.setup.settings_file import ACME_CA_FILE, DIRECTORY, ENVIRONMENT_FIL
 from dws.errors import ConfigError, DwsError, Refused, Unreachable, WrongCluster
 from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
-from dws.host.agent.own_changes import check_options
-from dws.host.agent.roster_feed import unpublished
+from dws.host.agent.roster_feed import check_options, unpublished
 from dws.host.agent.wanted import gateway_settings
 from dws.host.disks import refuse_other_files, refuse_overlap
 from dws.host.etcd.admin import EtcdAdmin

@@ -8,8 +8,7 @@ from typing import Final, NamedTuple
 import psutil
 
 from dws.auth.keys import admin_key
-from dws.cli.nodes.https_settings import gateway_port, https_settings
-from dws.cli.nodes.node_settings import Values, resolve
+from dws.cli.nodes.node_settings import Values, gateway_port, https_settings, resolve
 from dws.cli.session import Session
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, Unreachable
 from dws.installation.units import HOST

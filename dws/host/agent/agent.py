@@ -23,15 +23,13 @@ from dws.catalog.disk.archive import catalog_exists
 from dws.errors import Refused
 from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.agent.handover import Handover
-from dws.host.agent.kills import RecentKills
-from dws.host.agent.nodes import HostNodes, write_node_files
+from dws.host.agent.nodes import HostNodes, RecentKills, write_node_files
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
 from dws.host.agent.own_address import settle_address
-from dws.host.agent.own_changes import OwnChanges, check_options
 from dws.host.agent.provisioner import Provisioner
 from dws.host.agent.rollout_runner import RolloutRunner
-from dws.host.agent.roster_feed import RosterFeed, unpublished
+from dws.host.agent.roster_feed import OwnChanges, RosterFeed, check_options, unpublished
 from dws.host.agent.scrubber import Scrubber
 from dws.host.agent.server import AgentServer
 from dws.host.agent.takeover import awaits_catalog
@@ -42,8 +40,7 @@ from dws.host.disks import Disks
 from dws.host.etcd import seats
 from dws.host.etcd.certificates import remove_certificates
 from dws.host.joining.discovery import discovery_server
-from dws.host.logs.collector import LogCollector
-from dws.host.logs.warnings import HostWarnings
+from dws.host.logs.collector import HostWarnings, LogCollector
 from dws.host.overview.observe import observe
 from dws.host.overview.survival import survival
 from dws.host.recovery_record import unfinished_recovery

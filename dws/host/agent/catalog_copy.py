@@ -9,6 +9,7 @@ import shutil
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import lmdb
@@ -16,22 +17,25 @@ import lmdb
 from dws.catalog.disk import freshness
 from dws.catalog.disk.archive import catalog_exists
 from dws.catalog.disk.catalog_file import UNREADABLE
-from dws.catalog.disk.copy_store import CopyStore
+from dws.catalog.disk.copy_store import CopyStore, follow_copy, open_copy
 from dws.catalog.disk.findings import damage_in
 from dws.catalog.disk.shared_catalog_store import REPLACED_NAME, discard_catalog, install_copy
 from dws.errors import DwsError, Refused, Stale
-from dws.host.agent.copy_process import CopyProcess
 from dws.host.agent.output import FailureLog
 from dws.host.agent.takeover import awaits_catalog, record_takeover
 from dws.host.copy_recovery import cancel_promotion, give_copy_to_balancer
 from dws.host.directory import HostDirectory
 from dws.host.roster import Host, Roster
 from dws.host.shared_settings import scrub_config
+from dws.nodes.catalog.scrubber import CatalogScrubber
 from dws.nodes.catalog_snapshots import NodeRequests, fetch_catalog
 from dws.primitives.stored_times import credible
-from dws.protocol.messages import Error, Follow, Followed
+from dws.protocol.config import Config
+from dws.protocol.messages import Error, Follow, Followed, Horizon
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
+from dws.runtime.isolation import IsolatedProcess
 from dws.runtime.processes import Backoff
+from dws.stores.check_schedule import CheckSchedule
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.repairs import report_repair
 from patterns.zeromq.curve import Secure
@@ -48,6 +52,27 @@ _TIMEOUT_MIN_S: Final = 1.5
 _TIMEOUT_MAX_S: Final = 6.0
 #: A copy is reported as behind after this long.
 _BEHIND_S: Final = 15.0
+
+
+class CopyProcess:
+    """The copy and its scrubber, in child processes, so that a damaged file cannot crash the agent."""
+
+    def __init__(self, path: Path, config: Config) -> None:
+        self._path = path
+        self._child = IsolatedProcess()
+        try:
+            self.head, is_checked = self._child.call(open_copy, path)
+        except BaseException:
+            self._child.close()
+            raise
+        self.scrubber = CatalogScrubber(path, CheckSchedule(config, time.monotonic(), is_checked=is_checked))
+
+    def follow(self, entries: list[bytes], horizon: Horizon | None) -> None:
+        self.head = self._child.call(follow_copy, self._path, entries, horizon)
+
+    def close(self) -> None:
+        self.scrubber.close()
+        self._child.close()
 
 
 class CatalogCopy:

@@ -11,7 +11,7 @@ from dws.auth.keys import ClusterKeys
 from dws.errors import Refused
 from dws.host.agent.options import LOOPBACK
 from dws.host.directory import HostDirectory, Identity
-from dws.host.names import host_name
+from dws.host.joining.network import host_name
 from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
 from dws.host.shared_settings import HOSTNAME, with_settings
 from dws.protocol.public_names import LOCALHOST

@@ -3,6 +3,7 @@
 import logging
 import socket
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -12,7 +13,6 @@ import msgspec
 
 from dws.host.agent.etcd_node import EtcdNode
 from dws.host.agent.handover import FrontEnd, Handover, InheritedProcess
-from dws.host.agent.kills import RecentKills
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog, RelayedNode
 from dws.host.agent.wanted import WantedNode, balancer_endpoints
@@ -43,6 +43,27 @@ _PROBLEM_MAX_CHARS: Final = 500
 _RETIRE_S: Final = DRAIN_S + 15.0
 #: Each replaced gateway keeps its memory, so the oldest is killed if there are more than this.
 _RETIRING_MAX: Final = 3
+
+#: After this long without a kill, the cause counts as removed.
+QUIET_S: Final = 900.0
+_HOUR_S: Final = 3600.0
+_KILLS_MAX: Final = 1_000
+
+
+class RecentKills:
+    """The times of the latest kills."""
+
+    def __init__(self) -> None:
+        self._times: deque[float] = deque(maxlen=_KILLS_MAX)
+
+    def add(self, now: float, count: int = 1) -> None:
+        self._times.extend([now] * min(count, _KILLS_MAX))
+
+    def count(self, now: float) -> int:
+        """Return the number of kills in the last hour, or 0 if there was none for QUIET_S."""
+        if not self._times or now - self._times[-1] >= QUIET_S:
+            return 0
+        return sum(now - each < _HOUR_S for each in self._times)
 
 
 def last_known_hosts(roster: Roster) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.directory import HostDirectory
 from dws.host.joining.network import address_towards
 from dws.host.link.messages import Locations
-from dws.host.moving.exchange import TIMEOUT_S, exchange, is_running_at
+from dws.host.moving.address_book import TIMEOUT_S, exchange, is_running_at
 from dws.host.moving.rules import (
     clone_error,
     host_at,

@@ -8,7 +8,7 @@ from dws.auth.keyring import ALL, Keyring
 from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed, WrongCluster
 from dws.host.directory import HostDirectory
-from dws.host.joining.redeem import OpenStore, redeem
+from dws.host.joining.inviting import OpenStore, redeem
 from dws.host.link.messages import (
     GetLog,
     GetRoster,

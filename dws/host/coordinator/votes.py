@@ -28,6 +28,9 @@ from dws.host.roster import VOTERS, Host, HostState, Roster, Seat
 
 ETCD_MAJORITY: Final = "a majority of the etcd members to answer"
 
+#: The recovered roster must outrank any that the lost hosts may have stored and this host never saw.
+_GENERATIONS_SKIPPED: Final = 1_000_000
+
 
 def plan_votes(seen: Observation) -> Steps:
     roster, wanted = seen.roster, _wanted_voters(seen)
@@ -269,3 +272,14 @@ def _seat_id(roster: Roster, host: Host) -> str:
 
 def _with_seat(seen: Observation, host: Host, seat: Seat | None, text: str) -> Save:
     return Save(text, seen.roster.with_host(replace(host, seat=seat)))
+
+
+def recovered(roster: Roster, survivor: Host) -> Roster:
+    """Return the roster in which `survivor` runs the only balancer, without any etcd. No host is removed."""
+    roster = replace(roster, external_peers="", succession=None)
+    roster = roster.with_host(replace(survivor, state=HostState.ACTIVE))
+    hosts = tuple(replace(host, runs_balancer=host.id == survivor.id) for host in roster.hosts)
+    # The saved roster may list an invitation as open that has been used since.
+    return without_etcd(
+        replace(roster, generation=roster.generation + _GENERATIONS_SKIPPED, hosts=hosts, invitations=())
+    )

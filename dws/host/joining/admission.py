@@ -3,12 +3,14 @@
 A refusal is an exception, so it changes nothing and the invitation stays valid.
 """
 
+from collections.abc import Iterable
+from ipaddress import ip_address
 from typing import Final
 
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.errors import NotAllowed, Refused
+from dws.errors import ConfigError, NotAllowed, Refused
 from dws.host.link.messages import Redeem
 from dws.host.roster import DISKS_OFFSET, HOSTS_MAX, Host, HostState, OpenInvitation, Roster
 from dws.primitives.stored_times import credible, is_misdated
@@ -20,6 +22,9 @@ _INVITATIONS_MAX: Final = 2 * HOSTS_MAX
 #: A name is cut to this length before a number is added to it.
 _STEM_MAX: Final = 40
 _INVITE_AGAIN: Final = "run `dws host invite` on a host of the cluster to get a new one"
+
+#: These interfaces lead to the machine's own containers and virtual machines, and not to other hosts.
+_LOCAL_BRIDGES: Final = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr")
 
 
 def host_id_of(join_secret: bytes) -> str:
@@ -137,3 +142,36 @@ def _is_joining(roster: Roster, host_id: str) -> bool:
 
 def _digest(secret: bytes) -> str:
     return blake3(secret, derive_key_context="dws invitation 1").hexdigest()
+
+
+def needs_address(roster: Roster) -> bool:
+    """Return True if a lone host listens on loopback only because that is the default."""
+    first, *others = roster.hosts
+    return not others and not first.is_address_fixed and first.address == "127.0.0.1"
+
+
+def choose_address(interfaces: Iterable[tuple[str, str]]) -> str:
+    """Return the only private address among (interface, address) pairs, or else the only address.
+
+    IPv4 is preferred to IPv6. Raise ConfigError if there is no clear choice.
+    """
+    found = {ip_address(address) for name, address in interfaces if not name.startswith(_LOCAL_BRIDGES)}
+    usable = [each for each in found if not (each.is_loopback or each.is_link_local)]
+    best = [each for each in usable if not each.is_global] or usable
+    best = [each for each in best if each.version == 4] or best
+    if len(best) == 1:
+        return str(best[0])
+    choices = ", ".join(sorted(map(str, usable))) or "only loopback addresses"
+    raise ConfigError(
+        f"this machine has {choices}; say where the other hosts reach it: dws host invite --address ADDRESS"
+    )
+
+
+def with_address(roster: Roster, address: str) -> Roster:
+    """Return the roster with its only host moved to `address`."""
+    if len(roster.hosts) > 1:
+        raise Refused("an invitation moves only a lone host; omit the address, or restart a host with --bind")
+    [host] = roster.hosts
+    if host.is_address_fixed:
+        raise Refused(f"{host.name} was started with --bind {host.address}; restart it with --bind {address}")
+    return roster.with_host(replace(host, address=address))

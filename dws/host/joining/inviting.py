@@ -1,24 +1,39 @@
-"""Issuing an invitation, and making a first host reachable for the invited one."""
+"""The cluster's side of a join: issuing an invitation, exposing a first host, and admitting a host."""
 
+import logging
 import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from secrets import token_bytes
 from typing import Final
 
 from zmq.utils import z85
 
 from dws.auth.keys import ClusterKeys
-from dws.errors import ConfigError, TimedOut
-from dws.host.joining.admission import address_error, with_invitation
-from dws.host.joining.first_address import choose_address, needs_address, with_address
+from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain
+from dws.host.joining.admission import (
+    address_error,
+    admitted,
+    choose_address,
+    needs_address,
+    port_range,
+    with_address,
+    with_invitation,
+)
 from dws.host.joining.invitation import SECRET_BYTES, Invitation
 from dws.host.joining.network import connection_error, interface_addresses, listening
 from dws.host.link.client import fetch_reports
+from dws.host.link.messages import Redeem
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from patterns.address import plain_host
 
 _MOVE_TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 0.25
+
+_log = logging.getLogger("dws.host")
+
+OpenStore = Callable[[], AbstractContextManager[RosterStore]]
 
 
 def invite(store: RosterStore, expires_at: float, address: str = "") -> tuple[Invitation, Host | None]:
@@ -62,3 +77,35 @@ def _await_answer(host: Host, keys: ClusterKeys) -> None:
                 " `dws host run`"
             )
         time.sleep(_POLL_S)
+
+
+def _by_invitation(roster: Roster, request: Redeem) -> Roster:
+    return admitted(roster, request, time.time())
+
+
+def redeem(
+    request: Redeem, open_store: OpenStore, admit: Callable[[Roster, Redeem], Roster] = _by_invitation
+) -> Roster:
+    """Add the host to the roster if `admit` allows it, and return the roster. Raise Refused or TryAgain."""
+    try:
+        with open_store() as store:
+            # The rules come first, so that only an invited host can make the agent connect to an address.
+            admit(store.read(), request)
+            _check_ports(request)
+            roster = store.change(lambda roster: admit(roster, request))
+    except Refused:
+        raise
+    except DwsError as error:
+        raise TryAgain(f"the cluster cannot change its list of hosts: {error}") from error
+    _log.info("a host at %s was admitted", request.address)
+    return roster
+
+
+def _check_ports(request: Redeem) -> None:
+    ports = port_range(request.port)
+    if error := connection_error(request.address, ports):
+        note = ". The invitation is still valid" if request.invitation_secret else ""
+        raise Refused(
+            f"the cluster cannot connect to this host at {error}; open TCP ports {ports[0]} to {ports[-1]}"
+            f" between the hosts, or choose another address with --bind{note}"
+        )

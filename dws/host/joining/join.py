@@ -18,10 +18,9 @@ from dws.errors import ConfigError, Refused, TimedOut, TryAgain, Unreachable, Wr
 from dws.host.directory import HostDirectory, Identity
 from dws.host.joining.admission import address_error, host_id_of, port_range
 from dws.host.joining.invitation import Invitation
-from dws.host.joining.network import address_towards, connection_error, listening
+from dws.host.joining.network import address_towards, connection_error, host_name, listening
 from dws.host.link.client import ask
 from dws.host.link.messages import Failure, Redeem, Welcome
-from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Roster
 from dws.runtime.files.store_directory import make_directory
 from patterns.address import Address, plain_host

@@ -1,6 +1,7 @@
-"""What a join needs to know about the network: this machine's addresses, and which ports are open."""
+"""What a new host needs to know about its machine: its name, its addresses, and which ports are open."""
 
 import errno
+import re
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -10,6 +11,19 @@ from dws.errors import ConfigError, Refused, Unreachable
 from patterns.address import Address
 
 _CONNECT_TIMEOUT_S: Final = 3.0
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+
+def host_name(given: str) -> str:
+    """Return `given`, or else the first label of the machine's name. Raise ConfigError if it is invalid."""
+    name = given or socket.gethostname().partition(".")[0]
+    if not _NAME.fullmatch(name):
+        raise ConfigError(
+            f"invalid host name {name!r}: pass --name with up to 64 letters, digits, dots, hyphens or"
+            " underscores"
+        )
+    return name
 
 
 def interface_addresses() -> list[tuple[str, str]]:

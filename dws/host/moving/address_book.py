@@ -4,23 +4,49 @@ import logging
 import threading
 import time
 from collections import deque
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
 from dws.auth.keyring import Keyring
+from dws.auth.keys import ClusterKeys
 from dws.errors import Refused
 from dws.host.directory import HostDirectory
+from dws.host.link.client import as_node, ask
 from dws.host.link.messages import Location, Locations
-from dws.host.moving.exchange import exchange, is_running_at
 from dws.host.moving.rules import clone_error, host_at, locations_in, with_locations
 from dws.host.roster import Host, Roster
+from patterns.address import Address
 
 _log = logging.getLogger("dws.host")
 
 _TELL_EVERY_S: Final = 5.0
 #: Further messages are dropped. Their senders repeat them.
 _RECEIVED_MAX: Final = 16
+
+TIMEOUT_S: Final = 2.0
+
+
+def exchange(
+    told: Locations, agents: Iterable[Address], keys: ClusterKeys, timeout_s: float = TIMEOUT_S
+) -> dict[Address, Locations]:
+    """Send `told` to the agents, and return what they know."""
+    replies = ask(dict.fromkeys(agents, told), as_node(keys), timeout_s).items()
+    return {at: it for at, it in replies if isinstance(it, Locations) and it.roster_id == told.roster_id}
+
+
+def is_running_at(host: Host, roster_id: str, keys: ClusterKeys) -> bool:
+    """Return True if the host answers at the address in this entry, and regards that address as its own.
+
+    An answer alone proves nothing, because the old and the new address may lead to the same agent.
+    """
+    known = exchange(Locations(roster_id), [host.agent], keys)
+    return any(
+        reply.sender_id == location.host_id == host.id and host_at(host, location).agent == host.agent
+        for reply in known.values()
+        for location in reply.hosts
+    )
 
 
 class AddressBook:

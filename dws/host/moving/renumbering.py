@@ -10,7 +10,7 @@ from dws.auth.keys import ClusterKeys
 from dws.errors import ConfigError, TimedOut, Unreachable
 from dws.host.joining.admission import address_error
 from dws.host.link.messages import Locations
-from dws.host.moving.exchange import exchange
+from dws.host.moving.address_book import exchange
 from dws.host.moving.rules import locations_in, with_locations
 from dws.host.roster import Host, Roster
 from patterns.address import Address, is_ipv6

@@ -20,8 +20,8 @@ from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
 from dws.catalog.disk.snapshot import write_catalog
 from dws.catalog.tables import DamagedCatalog
 from dws.errors import Refused
-from dws.nodes.catalog import archive_upkeep
-from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
+from dws.nodes.catalog import scrubber
+from dws.nodes.catalog.scrubber import ArchiveUpkeep
 from dws.nodes.catalog.self_repair import repair_if_damaged
 from dws.runtime.isolation import ChildCrashed
 from dws.stores.interface import LogEntry, LogStep, Position
@@ -171,7 +171,7 @@ def test_missing_archive_is_reported_and_is_made_as_soon_as_it_fits(tmp_path, mo
     with closing(LmdbCatalogStore(tmp_path)) as store:
         upkeep = ArchiveUpkeep(store)
         with monkeypatch.context() as full:
-            full.setattr(archive_upkeep, "free_disk_bytes", lambda path: 0)
+            full.setattr(scrubber, "free_disk_bytes", lambda path: 0)
             upkeep.maintain_now()
             assert upkeep.counters() == {"missing": 1} and not upkeep.needs_snapshot(time.monotonic())
         assert upkeep.needs_snapshot(time.monotonic())

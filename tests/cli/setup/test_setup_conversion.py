@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.cli.setup import conversion_rules as rules
+from dws.cli.setup import conversion
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.services import BALANCER, GATEWAY
 from dws.cli.setup.settings_file import Options, settings_of, variables_of, with_options
@@ -17,7 +17,7 @@ ACME = '[serve.gateway]\nacme = "ann@example.org"\n'
 
 def converted_text(text: str, *units: str, environment: str = "") -> str:
     old = settings_of(text, variables_of(environment))
-    return rules.converted_settings(text, old, units, rules.disks_of({"one": old}))
+    return conversion.converted_settings(text, old, units, conversion.disks_of({"one": old}))
 
 
 def converted(text: str, *units: str) -> HostOptions:
@@ -41,7 +41,7 @@ def test_acme_adds_a_gateway_to_a_converted_web_server() -> None:
 
 
 def test_web_servers_without_fixed_ports_get_free_ones() -> None:
-    disks = rules.disks_of({"a": settings_of(""), "b": settings_of("[serve.webserver]\nport = 5610")})
+    disks = conversion.disks_of({"a": settings_of(""), "b": settings_of("[serve.webserver]\nport = 5610")})
     assert [(disk.port, disk.jobs_port) for disk in disks] == [(5611, 5612), (5610, 5613)]
 
 
@@ -52,7 +52,9 @@ def test_variable_that_would_change_its_meaning_is_refused() -> None:
 
 def test_web_server_with_its_own_quota_is_refused() -> None:
     with pytest.raises(Refused, match=r"in config\.quota_bytes, but"):
-        rules.check_own_settings("b.toml", '[config]\nquota_bytes = "1GiB"\n[serve.webserver]\nport = 1', "")
+        conversion.check_own_settings(
+            "b.toml", '[config]\nquota_bytes = "1GiB"\n[serve.webserver]\nport = 1', ""
+        )
 
 
 @pytest.mark.parametrize(
@@ -67,4 +69,4 @@ def test_web_server_with_its_own_quota_is_refused() -> None:
 def test_further_host_cannot_change_shared_settings(text: str, shared: dict, differing: str) -> None:
     roster = Roster(id="r", hosts=(Host(id="1", name="one", address="10.0.0.1"),), copies=2, settings=shared)
     with pytest.raises(Refused, match=differing):
-        rules.check_further(SECOND, converted(text, GATEWAY), roster)
+        conversion.check_further(SECOND, converted(text, GATEWAY), roster)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from dws.errors import ConfigError
 from dws.host.agent.options import HostOptions
-from dws.host.agent.own_changes import check_options
+from dws.host.agent.roster_feed import check_options
 from dws.host.agent.wanted import Situation, WantedNode, wanted_nodes
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disk, DiskState

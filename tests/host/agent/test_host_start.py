@@ -17,8 +17,7 @@ from dws.cli.program import program
 from dws.cli.session import Session
 from dws.errors import Refused
 from dws.host.agent.founding import check_unused, found
-from dws.host.agent.own_changes import OwnChanges
-from dws.host.agent.roster_feed import RosterFeed, unpublished
+from dws.host.agent.roster_feed import OwnChanges, RosterFeed, unpublished
 from dws.host.directory import HostDirectory, Identity
 from dws.host.disks import Disks
 from dws.host.roster import Roster

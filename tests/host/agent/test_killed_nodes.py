@@ -13,7 +13,7 @@ from dws.doctor.alerts.watching import host_watcher
 from dws.errors import Unreachable
 from dws.host.agent.agent import MemoryMonitor
 from dws.host.agent.founding import found
-from dws.host.agent.kills import QUIET_S, RecentKills
+from dws.host.agent.nodes import QUIET_S, RecentKills
 from dws.host.directory import HostDirectory
 from dws.host.overview.snapshot import Snapshot
 from dws.host.report import HostReport, NodeReport

@@ -2,8 +2,7 @@ import io
 import logging
 
 from dws.host.link.messages import GetLog
-from dws.host.logs.collector import LogCollector
-from dws.host.logs.warnings import HostWarnings
+from dws.host.logs.collector import HostWarnings, LogCollector
 from dws.logs.query import Query
 from dws.runtime.log_format import log_to
 from tests.support.waiting import join_threads

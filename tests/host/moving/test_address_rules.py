@@ -24,7 +24,7 @@ ALONE, PAIR, MOVED = (Roster(id="r", hosts=hosts) for hosts in ((A,), (A, B), (M
 def replies(monkeypatch):
     table = {}
     monkeypatch.setattr(
-        "dws.host.moving.exchange.ask", lambda asked, *_: {at: table[at] for at in asked if at in table}
+        "dws.host.moving.address_book.ask", lambda asked, *_: {at: table[at] for at in asked if at in table}
     )
     monkeypatch.setattr("dws.host.agent.own_address.address_towards", lambda _peer: NEW)
     return table

@@ -12,8 +12,7 @@ from dws.catalog.disk.catalog_file import UNREADABLE
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.checks import archive_problem
 from dws.catalog.tables import DamagedCatalog
-from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
-from dws.nodes.catalog.scrubber import CatalogScrubber
+from dws.nodes.catalog.scrubber import ArchiveUpkeep, CatalogScrubber
 from dws.protocol.config import Config
 from dws.stores.check_schedule import CheckSchedule
 from tests.catalog.disk.decisions import decision, record
