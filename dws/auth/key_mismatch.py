@@ -1,15 +1,18 @@
 """Diagnosis of nodes that do not reply because authentication fails, such as when only one side has keys."""
 
 import logging
-import queue
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import as_completed
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from dws.auth.keys import ClientKey
 from dws.errors import NotAllowed
 from dws.protocol.addresses import host_port, split_list
+from dws.runtime.background import in_background
 from patterns.zeromq.handshake import Handshake, look
 
 _log = logging.getLogger("dws.keys")
@@ -21,24 +24,14 @@ _PROBE_TIMEOUT_S: Final = 2.0
 def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllowed | None:
     """Probe the balancers, and return the error that explains why `key` (or having no key) is rejected. The
     first balancer that responds decides. Return None if it accepts the key, or if none responds in time."""
-    found: queue.SimpleQueue[tuple[str, Handshake]] = queue.SimpleQueue()
-    until = time.monotonic() + timeout_s
-    balancers = split_list(endpoints)
-    for endpoint in balancers:
-        # Use threads, because the system resolver can block for longer than the timeout.
-        threading.Thread(
-            target=lambda endpoint=endpoint: found.put((endpoint, _probe(endpoint, key, timeout_s))),
-            name="dws-refused",
-            daemon=True,
-        ).start()
-    for _ in balancers:
-        try:
-            endpoint, how = found.get(timeout=max(0.0, until - time.monotonic()))
-        except queue.Empty:
-            return None
-        if how is not Handshake.SILENT:
-            text = _text(how, endpoint, key)
-            return NotAllowed(text) if text else None
+    # Use threads, because the system resolver can block for longer than the timeout.
+    probes = {
+        in_background(partial(_probe, it, key, timeout_s), "dws-refused"): it for it in split_list(endpoints)
+    }
+    with suppress(TimeoutError):
+        for probe in as_completed(probes, timeout_s):
+            if (how := probe.result()) is not Handshake.SILENT:
+                return NotAllowed(text) if (text := _text(how, probes[probe], key)) else None
     return None
 
 

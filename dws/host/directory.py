@@ -89,6 +89,15 @@ class HostDirectory:
         """Return the settings that were changed on this host without a balancer, and are unpublished."""
         return load_saved_settings(self.requested_file) or {}
 
+    def awaits_catalog(self, roster: Roster, host: Host) -> bool:
+        """Return True if this host succeeds the only balancer, and has yet to receive the catalog."""
+        successor = roster.successor
+        return successor is not None and successor.id == host.id and not self.takeover_file(roster).exists()
+
+    def takeover_file(self, roster: Roster) -> Path:
+        assert roster.succession is not None
+        return self.balancer / f"succession-{roster.succession.generation}"
+
     def save_roster(self, roster: Roster) -> None:
         save_document(self.roster_file, roster, keep_spare=True)
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from socket import gethostname
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import zmq
 from msgspec import Struct
@@ -131,16 +131,13 @@ def release_closed_node() -> None:
     gc.collect()
 
 
-class _Link:
+class _Link(NamedTuple):
     """The balancer's PUSH socket that sends jobs to one web server, with its connection monitor."""
 
-    def __init__(self, push: "zmq.Socket[bytes]", monitor: RekeyingMonitor, connect: Connect) -> None:
-        """Connect `push` to the web server. Raise ZMQError if its endpoint is invalid."""
-        self.dialer = endpoints.Dialer(push, connect.jobs_endpoint)
-        self.push = push
-        self.monitor = monitor
-        self.connect = connect
-        self.pages_endpoint = connect.pages_endpoint
+    push: "zmq.Socket[bytes]"
+    dialer: endpoints.Dialer
+    monitor: RekeyingMonitor
+    connect: Connect
 
 
 class BalancerNode:
@@ -341,12 +338,9 @@ class BalancerNode:
                 self._do_answer(answer)
             self._log.close()
         finally:
-            if self._scrubber is not None:
-                self._scrubber.close()
-            if self._sharing is not None:
-                self._sharing.close()
-            if self._backups is not None:
-                self._backups.close()
+            for part in (self._scrubber, self._sharing, self._backups):
+                if part is not None:
+                    part.close()
             if self._watcher is not None:
                 self._watcher.wait(0.0)
             if self._working is not None:
@@ -532,12 +526,12 @@ class BalancerNode:
 
     def _do_ask(self, effect: Ask) -> None:
         link = self._links.get(effect.server)
-        deadline = time.monotonic() + effect.timeout_s
+        tag, deadline = (self.machine, effect.tag), time.monotonic() + effect.timeout_s
         if link is None:
             # There is no connection to the server, so let the request time out normally.
-            self._calls.requester.request(b"", (self.machine, effect.tag), deadline)
+            self._calls.requester.request(b"", tag, deadline)
             return
-        self._calls.call(link.pages_endpoint, encode(effect.message), (self.machine, effect.tag), deadline)
+        self._calls.call(link.connect.pages_endpoint, encode(effect.message), tag, deadline)
 
     def _do_rebuilt(self, effect: Rebuilt) -> None:
         self.rebuilt = effect
@@ -560,7 +554,9 @@ class BalancerNode:
         monitor = None
         try:
             monitor = RekeyingMonitor(push, self._security.connecting)
-            self._links[effect.server] = _Link(push, monitor, effect)
+            self._links[effect.server] = _Link(
+                push, endpoints.Dialer(push, effect.jobs_endpoint), monitor, effect
+            )
         except zmq.ZMQError:
             if monitor is not None:
                 monitor.close()
@@ -574,4 +570,4 @@ class BalancerNode:
             self._reactor.remove(link.monitor.socket)
             link.monitor.close()
             link.push.close(0)
-            self._calls.drop(link.pages_endpoint)
+            self._calls.drop(link.connect.pages_endpoint)

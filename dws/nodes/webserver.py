@@ -35,7 +35,7 @@ from dws.nodes.read_pool import Contents, DiskRequest, PendingIo, ReadPool
 from dws.protocol import messages
 from dws.protocol.addresses import is_wildcard, split_list
 from dws.protocol.config import Config
-from dws.protocol.effects import Answer, Effects, Log
+from dws.protocol.effects import Answer, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Dropped, Error, Fetch, LocalSocketIs, Ping, Read, encode
 from dws.runtime import collector
@@ -483,34 +483,17 @@ class _Sockets:
             remove_sockets(self._data)
 
 
-class _StateMachine:
-    """A wrapper around the web server's state machine and its optional recorder."""
+def _make_server(
+    settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints
+) -> "tuple[WebServer, Recorder | None]":
+    """Create the web server's state machine, and its event recorder if `--record` is set."""
+    arguments = settings.name, store, endpoints, settings.config, time.monotonic(), 1
+    if settings.record is not None:
+        from dws.nodes.recording import recorded_webserver
 
-    def __init__(self, settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints) -> None:
-        arguments = settings.name, store, endpoints, settings.config, time.monotonic(), 1
-        recorded = None  # stays None without `--record`, or if too many recordings exist
-        if settings.record is not None:
-            from dws.nodes.recording import recorded_webserver
-
-            recorded = recorded_webserver(settings.record, *arguments)
-        self._recorder: Recorder | None
-        self.server, self._recorder = recorded or (WebServer(*arguments), None)
-        self._handle = (self._recorder or self.server).handle
-        self._wake_at: float | None = None
-
-    def handle(self, event: Event) -> Effects:
-        self._wake_at = None
-        return self._handle(event, time.monotonic())
-
-    def wake_at(self) -> float:
-        """Return the next timer deadline. It is cached between events, as page reads do not change it."""
-        if self._wake_at is None:
-            self._wake_at = self.server.wake_at()
-        return self._wake_at
-
-    def end_recording(self) -> None:
-        if self._recorder is not None:
-            self._recorder.end("the node was stopped")
+        if recorded := recorded_webserver(settings.record, *arguments):
+            return recorded
+    return WebServer(*arguments), None
 
 
 class WebServerNode:
@@ -530,11 +513,12 @@ class WebServerNode:
         try:
             self._security = security = SocketSecurity(self._context, settings.keys)
             self._sockets = _Sockets(self._context, settings, host, security)
-            self._machine = _StateMachine(settings, store, self._sockets.endpoints)
+            self.server, self._recorder = _make_server(settings, store, self._sockets.endpoints)
         except BaseException:
             self._context.destroy(0)
             raise
-        self.server = self._machine.server
+        self._handle_in = (self._recorder or self.server).handle
+        self._timer_at: float | None = None
         self._keyring = security.keyring
         self._reactor = Reactor(self._wake_at, self._on_round)
         security.attend(self._reactor)
@@ -622,7 +606,8 @@ class WebServerNode:
             cleanup.callback(self._disk.close)
             if self._http is not None:
                 cleanup.callback(self._http.stop)
-        self._machine.end_recording()
+        if self._recorder is not None:
+            self._recorder.end("the node was stopped")
 
     def _make_http(self) -> EndpointProcess | None:
         settings = self._settings
@@ -744,8 +729,8 @@ class WebServerNode:
             self._handle(event)
 
     def _handle(self, event: Event) -> None:
-        perform = self._perform_by
-        for effect in self._machine.handle(event):
+        perform, self._timer_at = self._perform_by, None
+        for effect in self._handle_in(event, time.monotonic()):
             perform[type(effect)](effect)
 
     def _on_round(self, now: float) -> None:
@@ -754,7 +739,7 @@ class WebServerNode:
             if type(request) is Report:
                 self._balancers.silent(request.balancer)
             self._handle(unanswered(request))
-        if now >= self._machine.wake_at():
+        if now >= self._next_timer():
             book = self.server.book
             book.waiting = max(book.waiting, self._disk.reads.waiting)
             self._handle(Tick(self._disk.figures(self._cpu_share.at(now), now), time.time()))
@@ -771,9 +756,15 @@ class WebServerNode:
             self._balancers.look_up(now)
         self._disk.begin()
 
+    def _next_timer(self) -> float:
+        """Return the next timer deadline. It is cached between events, as page reads do not change it."""
+        if self._timer_at is None:
+            self._timer_at = self.server.wake_at()
+        return self._timer_at
+
     def _wake_at(self) -> float:
         expiry = self._calls.requester.wake_at()
-        wake_at = min(self._machine.wake_at(), self._balancers.look_up_at + _LOOK_UP_SLACK_S)
+        wake_at = min(self._next_timer(), self._balancers.look_up_at + _LOOK_UP_SLACK_S)
         return wake_at if expiry is None else min(wake_at, expiry)
 
     # -- effects out ---------------------------------------------------------------------------

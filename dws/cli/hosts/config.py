@@ -2,8 +2,7 @@
 
 import difflib
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.cli import exits, output
-from dws.cli.hosts.connection import host_command, host_directory, open_roster
+from dws.cli.hosts.connection import host_command, host_directory, observed
 from dws.cli.nodes.node_settings import check_roots
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, warn_of_unit
@@ -47,7 +46,6 @@ from dws.protocol.public_names import LOCALHOST
 from dws.settings.declarations import as_text
 from dws.settings.resolution import CONFIG_FIELDS, SETTINGS, Settings
 
-_TIMEOUT: Final = "5s"
 _POLL_S: Final = 0.5
 #: The command stops waiting after this time without progress. A host gives its turn up sooner.
 _STALLED_S: Final = RETURN_S + 3 * PATIENCE_S
@@ -213,7 +211,7 @@ def show(session: Session, /, names: tuple[str, ...], shows_all: bool) -> int:
     If no balancer leads, the command shows what the hosts have saved, and exits with code 4.
     """
     named = [key_of(name) for name in names]
-    with _connected(session) as (_, seen):
+    with observed(session) as (_, seen):
         progress = progress_of(seen)
     if seen.error:
         output.warn(f"{output.printable(seen.error)}; showing the settings that the hosts have saved")
@@ -267,17 +265,8 @@ def unset(session: Session, /, names: tuple[str, ...], no_wait: bool) -> int:
     return _change(session, {key: unset_value(key) for key in map(key_of, names)}, no_wait)
 
 
-@contextmanager
-def _connected(session: Session) -> Iterator[tuple[RosterStore, Snapshot]]:
-    if session.timeout_s is None:
-        session.flags["timeout_s"] = _TIMEOUT
-    with open_roster(session, on_silence=None) as store:
-        directory = host_directory(session)
-        yield store, observe(store, directory.roster() if directory else None)
-
-
 def _change(session: Session, changes: dict[str, str], no_wait: bool) -> int:
-    with _connected(session) as (store, seen):
+    with observed(session) as (store, seen):
         before = seen.roster
         checked(before, changes)
         if seen.error and (directory := _repairable(session, seen)):

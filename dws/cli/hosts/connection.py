@@ -9,7 +9,9 @@ import click
 from dws.auth.keys import ClusterKeys
 from dws.cli.session import Session, client_command, setting_option, stacked
 from dws.errors import ConfigError
-from dws.host.directory import HostDirectory
+from dws.host.directory import HostDirectory, directory_of_keys
+from dws.host.overview.observe import observe
+from dws.host.overview.snapshot import Snapshot
 from dws.host.roster import Roster
 from dws.host.roster_store import RosterStore
 from dws.settings.declarations import DECLARED
@@ -52,3 +54,14 @@ def open_roster(session: Session, **client_options: object) -> Iterator[RosterSt
     generation = saved.generation if saved else 0
     with session.client(transfers=False, **client_options) as client:
         yield RosterStore(client, ClusterKeys.load(session.keys), awaited_generation=generation)
+
+
+@contextmanager
+def observed(session: Session) -> Iterator[tuple[RosterStore, Snapshot]]:
+    """Yield the roster's store and the state of the hosts, even if no balancer leads."""
+    # The default wait for a leader is short, because these commands are most needed when there is none.
+    if session.timeout_s is None:
+        session.flags["timeout_s"] = "5s"
+    with open_roster(session, on_silence=None) as store:
+        directory = host_directory(session) or (directory_of_keys(session.keys) if session.keys else None)
+        yield store, observe(store, directory.roster() if directory else None)

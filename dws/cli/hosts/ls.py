@@ -1,22 +1,15 @@
 """The `dws host ls` command."""
 
-from typing import Final
-
 import click
 import msgspec
 
 from dws.cli import exits, output
 from dws.cli.gateway_reports import fetch_report
-from dws.cli.hosts.connection import host_command, host_directory, open_roster
+from dws.cli.hosts.connection import host_command, observed
 from dws.cli.session import Session
 from dws.doctor.reports import Answer
-from dws.host.directory import directory_of_keys
 from dws.host.overview.listing import HostEntry, HostListing, listing_of
-from dws.host.overview.observe import observe
 from dws.protocol.urls import HOSTS_REPORT
-
-#: The default wait for a leader is short, because the command is most needed when there is none.
-_TIMEOUT: Final = "5s"
 
 
 @click.command(epilog="\b\nExamples:\n  dws host ls\n  dws host ls --data /srv/dws --json\n")
@@ -30,7 +23,8 @@ def ls(session: Session, /) -> int:
     if session.gateway:
         _, listing = fetch_report(session, HOSTS_REPORT, Answer[HostListing])
     else:
-        listing = _list_directly(session)
+        with observed(session) as (_, seen):
+            listing = listing_of(seen)
     if listing.error:
         output.warn(f"{output.printable(listing.error)}; showing the list that the hosts have saved")
     document = {
@@ -47,14 +41,6 @@ def ls(session: Session, /) -> int:
     table = output.table(headings, map(_row, listing.hosts))
     session.print_result(document, "\n".join((table, "", *map(output.printable, (*notes, listing.survives)))))
     return exits.OK if listing.has_leader else exits.UNREACHABLE
-
-
-def _list_directly(session: Session) -> HostListing:
-    if session.timeout_s is None:
-        session.flags["timeout_s"] = _TIMEOUT
-    with open_roster(session, on_silence=None) as store:
-        directory = host_directory(session) or (directory_of_keys(session.keys) if session.keys else None)
-        return listing_of(observe(store, directory.roster() if directory else None))
 
 
 def _row(entry: HostEntry) -> list[str]:

@@ -51,9 +51,6 @@ if TYPE_CHECKING:
     from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
     from dws.backup.targets import Target
 
-if TYPE_CHECKING:
-    from dws.backup.recovery.plan import RecoveryPlan
-
 _log = logging.getLogger("dws.host")
 
 _PROGRESS_INTERVAL_S: Final = 10.0

@@ -83,11 +83,11 @@ def _report_gateway(front: Front) -> None:
         output.say(f"the dashboard is at {front.plain.url('http')}/_dws/")
 
 
-def _report_public_urls(gateway: Values, client: Client) -> None:
-    """Show the URLs of deploys, S3 and the console, and the DNS records that lead to this host."""
+def _report_public_urls(gateway: Values, client: Client) -> str:
+    """Show the URLs of deploys, S3 and the console, and their DNS records. Return the login URL, or ""."""
     if not gateway["hostname"]:
         output.say("to serve S3 and the console on the gateway's port, run: dws setup --hostname NAME")
-        return
+        return ""
     front = Front.of(gateway)
     names = public_names(gateway["hostname"], gateway["s3_hosts"], gateway["console_hosts"])
     port, is_https = front.main.port, front.https.is_https
@@ -97,14 +97,16 @@ def _report_public_urls(gateway: Values, client: Client) -> None:
     if names.in_dns or not is_https:
         for role, url in names.urls(port, is_https).items():
             output.say(f"  {_LABELS[role]:<8} {url}")
-    if names.in_dns:
-        output.say("add these DNS records, and the same for the domains of your sites:")
-        for record in dns_records(names.in_dns, [address for _, address in interface_addresses()]):
-            output.say(f"  {record}")
-        if front.https.is_https:
-            wait_for_hosts(client, names.in_dns)
-    else:
+    if not names.in_dns:
         output.say("to give deploys, S3 and the console public names, run: dws setup --hostname NAME")
+        return ""
+    output.say("add these DNS records, and the same for the domains of your sites:")
+    for record in dns_records(names.in_dns, [address for _, address in interface_addresses()]):
+        output.say(f"  {record}")
+    if front.https.is_https:
+        wait_for_hosts(client, names.in_dns)
+    # A gateway with plain HTTP is behind a reverse proxy, which serves HTTPS on the usual port.
+    return names.urls(port if is_https else _PROXY_PORT, True)["gateway"]
 
 
 def dns_records(names: tuple[str, ...], addresses: Iterable[str]) -> list[str]:
@@ -131,18 +133,6 @@ def _prints_to_journal() -> bool:
     """Return True if standard output is systemd's journal; see systemd.exec(5)."""
     stream = os.fstat(sys.stdout.fileno())
     return os.environ.get("JOURNAL_STREAM") == f"{stream.st_dev}:{stream.st_ino}"
-
-
-def _report_login_command(gateway: Values) -> None:
-    """Show how to sign in from another computer, if the gateway has a public name."""
-    if not gateway["hostname"]:
-        return
-    names = public_names(gateway["hostname"], gateway["s3_hosts"], gateway["console_hosts"])
-    if names.in_dns:
-        front = Front.of(gateway)
-        # A gateway with plain HTTP is behind a reverse proxy, which serves HTTPS on the usual port.
-        url = names.urls(front.main.port if front.https.is_https else _PROXY_PORT, True)["gateway"]
-        output.say(f"to manage the cluster from your own computer, run there: dws login {url}")
 
 
 def next_step(status: ClusterStatus) -> str:
@@ -321,8 +311,7 @@ def _report(
     status = seen.status or store.client.status()
     gateway = gateway_settings(host, seen.roster.settings) if GATEWAY in host.nodes else None
     _report_running(status, Front.of(gateway) if gateway else None, this_host(seen.roster).address)
-    if gateway:
-        _report_public_urls(gateway, store.client)
+    login_url = _report_public_urls(gateway, store.client) if gateway else ""
     if options.hostname:
         _report_first_admin_key(store.client, may_create=not may_restore)
     for each in seen.roster.hosts:
@@ -332,5 +321,5 @@ def _report(
         output.say(f"The cluster is waiting for {seen.waiting_for}. `dws host ls` shows the progress.")
     output.say(survival(seen).sentence)
     output.say(f"next: {next_step(status)}")
-    if gateway:
-        _report_login_command(gateway)
+    if login_url:
+        output.say(f"to manage the cluster from your own computer, run there: dws login {login_url}")

@@ -9,7 +9,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -32,7 +32,6 @@ from dws.host.agent.rollout_runner import RolloutRunner
 from dws.host.agent.roster_feed import OwnChanges, RosterFeed, check_options, unpublished
 from dws.host.agent.scrubber import Scrubber
 from dws.host.agent.server import AgentServer
-from dws.host.agent.takeover import awaits_catalog
 from dws.host.agent.wanted import Situation, wanted_nodes
 from dws.host.coordinator.runner import Coordinator
 from dws.host.directory import HostDirectory
@@ -69,7 +68,6 @@ _ROUND_S: Final = 1.0
 _SCRUB_S: Final = 3.0
 _REQUEST_TIMEOUT_S: Final = 5.0
 _AFTER_BUG_S: Final = 10.0
-#: Shorter failures are normal while a new cluster starts.
 
 Watch = Callable[[RosterStore, Roster, Host], float]
 
@@ -210,10 +208,12 @@ class Agent:
             with if_space():  # otherwise the saved roster stays in effect for now
                 self._adopt(self._feed.roster_for(self._host))
             coordinator = Coordinator(self._directory, self._host.id, self._new_store())
-            self._repeat("dws-roster", partial(self._follow_roster, self._new_store()))
+            follow, addresses = partial(self._feed.step, self._new_store()), self._feed.addresses
+            exchange = partial(self._watching_roster, lambda: addresses.step(self._feed.roster))
+            self._repeat("dws-roster", partial(self._watching_roster, follow))
             self._repeat("dws-rollout", partial(self._rollout.step, self._new_store()), threading.Event())
             self._repeat("dws-coordinator", coordinator.step, threading.Event())
-            self._repeat("dws-addresses", self._exchange_addresses, self._feed.addresses.has_news)
+            self._repeat("dws-addresses", exchange, addresses.has_news)
             self._repeat("dws-replication", self._start_replication)
             self._repeat("dws-provisioner", self._provision)
             self._repeat("dws-formation", partial(self._formation.step, self._new_store()))
@@ -235,19 +235,12 @@ class Agent:
         for event in self._roster_events:
             event.set()
 
-    def _follow_roster(self, store: RosterStore) -> float:
-        pause_s = self._feed.step(store)
-        self._note_roster()
-        return pause_s
-
-    def _exchange_addresses(self) -> float:
-        pause_s = self._feed.addresses.step(self._feed.roster)
-        self._note_roster()
-        return pause_s
-
-    def _note_roster(self) -> None:
+    def _watching_roster(self, step: Callable[[], float]) -> float:
+        """Run a step that may learn of a new roster, and wake the main thread if it has."""
+        pause_s = step()
         if self._feed.roster != self._adopted:
             self._has_news.set()
+        return pause_s
 
     def _start_replication(self) -> float | None:
         """Start the threads for etcd and for the copy of the catalog, whose code a lone host never loads."""
@@ -321,10 +314,10 @@ class Agent:
         directory, bind = self._directory, address(self._options.bind or host.address)
         at = Address(bind, host.agent.port)
         on_locations = self._feed.addresses.receive
-        own = AgentServer(directory, at, self.current_report, self._open_store, on_locations, self._collector)
+        own = AgentServer(directory, at, self.current_report, self._new_store, on_locations, self._collector)
         self._servers.callback(own.close)
         if hosts := self._options.hosts:
-            server = discovery_server(directory, hosts.secret, bind, host.port, self._open_store)
+            server = discovery_server(directory, hosts.secret, bind, host.port, self._new_store)
             self._servers.callback(server.close)
         self._bind = bind
 
@@ -332,16 +325,13 @@ class Agent:
         """Return the state of this host. Any thread may call this."""
         return replace(self._report, rollout=self._rollout.report)
 
-    def _open_store(self) -> nullcontext[RosterStore]:
-        return nullcontext(self._new_store())
-
     def _new_store(self) -> RosterStore:
         return RosterStore(self._client, self._keyring.keys, self._feed.roster)
 
     def _reconcile(self, waiting_for: str) -> None:
         directory, seat = self._directory, self._host.seat
         if self.nodes.is_rebuilding and self._feed.has_read:
-            self.nodes.finish_rebuild()
+            self.nodes.is_rebuilding = False  # a restart of the balancer must not rebuild again
         damaged_seat = self._upkeep.damaged_seat if self._upkeep else ""
         member = self._seat_monitor.check(self.roster, self._host, self.nodes.etcd, damaged_seat)
         if self._unfinished_recovery:
@@ -352,7 +342,7 @@ class Agent:
             directory=directory, options=self._options, roster=self.roster, host=self._host, bind=self._bind,
             disks=self._disks.check(self._feed.take_servers()), seat_problem=member.problem,
             has_lost_catalog=_has_lost_catalog(directory) and not self.nodes.is_rebuilding,
-            awaits_catalog=awaits_catalog(directory, self.roster, self._host),
+            awaits_catalog=directory.awaits_catalog(self.roster, self._host),
             delays_front_ends=self._provisioner.delays_front_ends,
             unfinished_recovery=self._unfinished_recovery,
         )  # fmt: skip

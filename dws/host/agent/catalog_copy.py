@@ -22,7 +22,6 @@ from dws.catalog.disk.findings import damage_in
 from dws.catalog.disk.shared_catalog_store import REPLACED_NAME, discard_catalog, install_copy
 from dws.errors import DwsError, Refused, Stale
 from dws.host.agent.output import FailureLog
-from dws.host.agent.takeover import awaits_catalog, record_takeover
 from dws.host.copy_recovery import cancel_promotion, give_copy_to_balancer
 from dws.host.directory import HostDirectory
 from dws.host.roster import Host, Roster
@@ -33,6 +32,7 @@ from dws.primitives.stored_times import credible
 from dws.protocol.config import Config
 from dws.protocol.messages import Error, Follow, Followed, Horizon
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
+from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.isolation import IsolatedProcess
 from dws.runtime.processes import Backoff
 from dws.stores.check_schedule import CheckSchedule
@@ -113,7 +113,7 @@ class CatalogCopy:
         pause_s = _AFTER_FAILURE_S
         with self._copying.attempt():
             try:
-                follows = not host.runs_balancer or awaits_catalog(self._directory, roster, host)
+                follows = not host.runs_balancer or self._directory.awaits_catalog(roster, host)
                 pause_s = self._follow(roster, host) if follows else self._retire()
             except (DwsError, OSError, lmdb.Error) as error:
                 self._reason = str(error)
@@ -212,7 +212,9 @@ class CatalogCopy:
     def _take_over(self, roster: Roster) -> None:
         self.close()
         give_copy_to_balancer(self._directory)
-        record_takeover(self._directory, roster)
+        write_atomic(
+            self._directory.takeover_file(roster), "This host has received the catalog from another host.\n"
+        )
         _log.info("took over the catalog")
 
     def _replace(self, endpoint: str) -> float:

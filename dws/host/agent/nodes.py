@@ -19,7 +19,6 @@ from dws.host.agent.wanted import WantedNode, balancer_endpoints
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
 from dws.host.report import NodeReport
-from dws.host.rollout.rules import NodeState
 from dws.host.roster import Host, HostState, Roster
 from dws.host.shared_settings import ACME_CA
 from dws.nodes.directives import Directives
@@ -288,10 +287,6 @@ class HostNodes:
             self._group.start(node)
             _log.info("started %s, pid %s", node.name, node.pid)
 
-    def finish_rebuild(self) -> None:
-        """Make sure that a restart of the balancer does not rebuild the catalog again."""
-        self.is_rebuilding = False
-
     def reports(self) -> tuple[NodeReport, ...]:
         return tuple(map(self._report, self._wanted))
 
@@ -305,12 +300,9 @@ class HostNodes:
             node.is_preparing,
         )  # fmt: skip
 
-    def states(self) -> tuple[NodeState, ...]:
-        """Return the state of each node that may run."""
-        nodes = (node for identity, node in self._running.items() if identity in self._wanted)
-        return tuple(
-            NodeState(it.role, it.wanted.name, _problem(it), it.exits, it.is_preparing) for it in nodes
-        )
+    def states(self) -> tuple[NodeReport, ...]:
+        """Return the report of each node that may run."""
+        return tuple(self._report(it) for it in self._running if it in self._wanted)
 
     def stop(self) -> bool:
         """Stop all nodes in order. Return False if any had to be killed.

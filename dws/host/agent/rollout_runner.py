@@ -13,7 +13,8 @@ from dws.host.directory import HostDirectory, SavedSettings, load_saved_settings
 from dws.host.link.client import fetch_reports
 from dws.host.overview.health import is_leader
 from dws.host.overview.snapshot import Snapshot
-from dws.host.rollout.rules import NodeState, Observation, Rollout
+from dws.host.report import NodeReport
+from dws.host.rollout.rules import Observation, Rollout
 from dws.host.roster import Host, Roster, Turn
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import RESTARTING_KEYS, changed_keys, name_of, with_own_settings
@@ -52,7 +53,7 @@ class RolloutRunner:
         self._host_id = host_id
         self._newest_roster = newest_roster
         self._saved = proven_settings(directory)
-        self._running: tuple[dict[str, str], tuple[NodeState, ...]] | None = None
+        self._running: tuple[dict[str, str], tuple[NodeReport, ...]] | None = None
         self._saving = FailureLog("save this host's settings")
         self._writing = FailureLog("continue the change of settings", _QUIET_S)
         self.choose_first_settings()
@@ -80,7 +81,7 @@ class RolloutRunner:
         own = {key: text for key, text in self._settings.items() if key in RESTARTING_KEYS}
         return replace(roster, settings=immediate | own)
 
-    def note_nodes(self, settings: dict[str, str], nodes: tuple[NodeState, ...]) -> None:
+    def note_nodes(self, settings: dict[str, str], nodes: tuple[NodeReport, ...]) -> None:
         """Record the state of the nodes, after the agent has matched them to these settings."""
         self._running = settings, nodes
 
@@ -103,7 +104,7 @@ class RolloutRunner:
             return _STOPPED_POLL_S
         return _IDLE_POLL_S if self._rollout.is_idle(seen.roster) else _POLL_S
 
-    def _observe(self, store: RosterStore, roster: Roster, nodes: tuple[NodeState, ...]) -> Observation:
+    def _observe(self, store: RosterStore, roster: Roster, nodes: tuple[NodeReport, ...]) -> Observation:
         if self._rollout.is_idle(roster) or (host := roster.host(self._host_id)) is None:
             return Observation(roster, nodes)
         holder = roster.host(roster.turn.host_id) if roster.turn else None
@@ -142,7 +143,7 @@ def _with_turn(current: Roster, observed: Roster, turn: Turn | None) -> Roster:
     return replace(current, turn=turn) if is_unchanged else current
 
 
-def _cluster_problem(node: NodeState, host: Host, cluster: Snapshot) -> str:
+def _cluster_problem(node: NodeReport, host: Host, cluster: Snapshot) -> str:
     """Return why a running balancer or web server is not back in the cluster, or ""."""
     if node.role not in (BALANCER, WEBSERVER):
         return ""

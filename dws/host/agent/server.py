@@ -32,7 +32,7 @@ from patterns.address import Address
 class AgentServer(LinkServer):
     """Listens on `address` until it is closed. The constructor raises DwsError if it cannot bind.
 
-    The functions are called in the server's own threads. A store is open only during a join.
+    The functions are called in the server's own threads.
     """
 
     def __init__(

@@ -3,7 +3,6 @@
 import logging
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from secrets import token_bytes
 from typing import Final
 
@@ -33,7 +32,7 @@ _POLL_S: Final = 0.25
 
 _log = logging.getLogger("dws.host")
 
-OpenStore = Callable[[], AbstractContextManager[RosterStore]]
+OpenStore = Callable[[], RosterStore]
 
 
 def invite(store: RosterStore, expires_at: float, address: str = "") -> tuple[Invitation, Host | None]:
@@ -88,11 +87,11 @@ def redeem(
 ) -> Roster:
     """Add the host to the roster if `admit` allows it, and return the roster. Raise Refused or TryAgain."""
     try:
-        with open_store() as store:
-            # The rules come first, so that only an invited host can make the agent connect to an address.
-            admit(store.read(), request)
-            _check_ports(request)
-            roster = store.change(lambda roster: admit(roster, request))
+        store = open_store()
+        # The rules come first, so that only an invited host can make the agent connect to an address.
+        admit(store.read(), request)
+        _check_ports(request)
+        roster = store.change(lambda roster: admit(roster, request))
     except Refused:
         raise
     except DwsError as error:

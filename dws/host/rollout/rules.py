@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.host.report import RolloutReport
+from dws.host.report import NodeReport, RolloutReport
 from dws.host.roster import Roster, Turn
 from dws.host.shared_settings import PRIVATE, changed_keys, digest_of, is_read_by, name_of
 
@@ -26,19 +26,6 @@ _EXITS_MAX: Final = 2
 REMEDY: Final = "Set the old value again with `dws config set`, or remove the cause and repeat the change"
 
 
-class NodeState(Struct, frozen=True):
-    """A node that the agent has started. `problem` is "" if it works.
-
-    `is_preparing` is True while the node makes progress with a long start.
-    """
-
-    role: str
-    name: str
-    problem: str = ""
-    exits: int = 0
-    is_preparing: bool = False
-
-
 class Observation(Struct, frozen=True):
     """The input of one step.
 
@@ -48,7 +35,7 @@ class Observation(Struct, frozen=True):
     """
 
     roster: Roster
-    nodes: tuple[NodeState, ...] = ()
+    nodes: tuple[NodeReport, ...] = ()
     holder: RolloutReport | None = None
 
 
@@ -127,7 +114,7 @@ class Rollout:
     def _has_turn(self, roster: Roster) -> bool:
         return roster.turn is not None and roster.turn.host_id == self._host_id
 
-    def _judge(self, trial: _Trial, nodes: tuple[NodeState, ...], now: float) -> None:
+    def _judge(self, trial: _Trial, nodes: tuple[NodeReport, ...], now: float) -> None:
         keys = changed_keys(self.proven, trial.settings)
         restarted = [node for node in nodes if any(is_read_by(node.role, key) for key in keys)]
         troubled = [it for it in restarted if it.problem and (it.role, it.name) not in self._excused]

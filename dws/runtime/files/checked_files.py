@@ -8,7 +8,6 @@ import errno
 import json
 import logging
 import os
-import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -100,14 +99,12 @@ class SourceFile(NamedTuple):
         """Return the content, or None if neither file exists. Raise Refused if neither is intact."""
         return self._examine()[0]
 
-    def write(self, body: bytes, *, mode: int = 0o600, keep_spare: bool = False) -> None:
+    def write(self, body: bytes, *, keep_spare: bool = False) -> None:
         """Durably replace both files. If only the copy does not fit on the disk, `scrub` adds it later."""
         content = self.syntax.with_checksum(self.path, body)
         with locked(self.path.parent):
             like = self.copy if self.copy.exists() and not self.path.exists() else None
-            write_atomic(self.path, content, mode=mode, keep_owner=True, keep_spare=keep_spare, like=like)
-            if mode & stat.S_IROTH:
-                self.path.chmod(mode)  # other users must read it, whatever the umask is
+            write_atomic(self.path, content, mode=0o600, keep_owner=True, keep_spare=keep_spare, like=like)
             self._write_copy(content, keep_spare)
 
     def remove(self) -> None:

@@ -3,7 +3,7 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -72,7 +72,7 @@ class Hosts:
         host = self.roster.named(f"h{number}")
         report = HostReport(host_id=host.id, version="1", generation=1)
         server = AgentServer(
-            self.directory(number), host.agent, lambda: report, lambda: nullcontext(self), lambda told: None,
+            self.directory(number), host.agent, lambda: report, lambda: self, lambda told: None,
             LogCollector(),
         )  # fmt: skip
         self.stack.enter_context(closing(server))
@@ -232,9 +232,7 @@ def listed(hosts):
     """Open the discovery port of the first host, and return the list of a second host."""
     first, secret = hosts.directory(1), "s" * 32
     first.save_roster(hosts.roster)
-    with closing(
-        discovery.discovery_server(first, secret, hosts.address(1), PORT, lambda: nullcontext(hosts))
-    ):
+    with closing(discovery.discovery_server(first, secret, hosts.address(1), PORT, lambda: hosts)):
         yield HostList(hosts.address(2), (hosts.address(1),), secret)
 
 

@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 import dws
-from dws.host.rollout.rules import RETURN_S, NodeState, Observation, Rollout
+from dws.host.report import NodeReport
+from dws.host.rollout.rules import RETURN_S, Observation, Rollout
 from dws.host.roster import Host, Roster
 from dws.host.shared_settings import (
     PRIVATE,
@@ -35,10 +36,10 @@ class Machine:
         self.report = self.rollout.report(Observation(self.roster))
         self.value, self.started_at, self.is_restarting = self.rollout.settings[KEY], now, False
 
-    def node(self, now: int) -> NodeState:
+    def node(self, now: int) -> NodeReport:
         is_down = self.is_broken or self.value in BAD or now < self.started_at + 5
         exits = (now - self.started_at) // 2 if self.is_broken or self.value == "exits" else 0
-        return NodeState("balancer", self.name, "down" * is_down, exits)
+        return NodeReport("balancer", self.name, "down" * is_down, exits=exits)
 
 
 class Model:
@@ -189,6 +190,6 @@ def test_change_of_settings_never_interrupts_a_migrating_balancer(has_turn: bool
     roster = with_own_settings(old, "h0", change) if has_turn else with_settings(old, change)
     rollout = Rollout("h0", old.settings, roster, 0)
     at_start = rollout.settings
-    seen = Observation(roster, (NodeState("balancer", "h0", "it is starting", is_preparing=True),))
+    seen = Observation(roster, (NodeReport("balancer", "h0", "it is starting", is_preparing=True),))
     for now in range(0, 3600, 10):
         assert (rollout.step(seen, now), rollout.settings) == (roster.turn, at_start)
