@@ -9,7 +9,6 @@ A client key holds the cluster's public key and one role's secret key. Other rol
 """
 
 import binascii
-import os
 import shlex
 import stat
 import sys
@@ -31,7 +30,7 @@ from dws.primitives.stored_times import is_misdated
 from dws.protocol.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
 from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.files.checked_files import TEXT, SourceFile
-from dws.runtime.files.owners import read_file
+from dws.runtime.files.owners import read_file, real_path
 from patterns.zeromq.curve import KeyPair, dial
 from patterns.zeromq.rotation import Rotating
 
@@ -175,7 +174,7 @@ class ClusterKeys:
     @classmethod
     def load(cls, path: Path) -> Self:
         """Load the cluster key file. Raise ConfigError if it is invalid, without quoting its contents."""
-        return cls.parse(_secret_text(path, _host_source(path)), str(path))
+        return cls.parse(_secret_text(path, may_have_copy=True), str(path))
 
     @classmethod
     def parse(cls, text: str, source: str) -> Self:
@@ -212,7 +211,7 @@ class ClusterKeys:
         if (source := _host_source(path)) and source.copy.exists():
             source.write(self.text().encode())
         else:
-            write_atomic(path.resolve(), self.text(), mode=0o600, keep_owner=True)
+            write_atomic(real_path(path), self.text(), mode=0o600, keep_owner=True)
 
     def fingerprint(self) -> str:
         """Return a digest of the key file that reveals no secret."""
@@ -248,7 +247,7 @@ def key_source(path: Path) -> SourceFile:
 
 def _host_source(path: Path) -> SourceFile | None:
     """Return the key file with its second copy, or None if it is not in a host's data directory."""
-    real = Path(os.path.realpath(path))
+    real = real_path(path)
     is_of_host = real.name == "keys" and SourceFile(real.with_name("host.json")).exists()
     return key_source(real) if is_of_host else None
 
@@ -289,9 +288,10 @@ def _is_exposed(path: Path) -> bool:
     return bool(mode & stat.S_IRWXO or (mode & stat.S_IWGRP and not is_group_volume))
 
 
-def _secret_text(path: Path, source: SourceFile | None = None) -> str:
+def _secret_text(path: Path, *, may_have_copy: bool = False) -> str:
     """Return the text of a key file. Raise ConfigError if it is unreadable or other users have access."""
     try:
+        source = _host_source(path) if may_have_copy else None
         if source and not path.exists():
             path = source.copy
             if not path.exists():

@@ -9,6 +9,7 @@ from msgspec import Struct
 from dws.errors import Refused
 from dws.host.roster import Host, Roster
 from dws.runtime.files.checked_files import SourceFile
+from dws.runtime.files.owners import real_path
 
 _Document = TypeVar("_Document", bound=Struct)
 
@@ -104,7 +105,7 @@ class HostDirectory:
 
 def directory_of_keys(key_file: Path) -> HostDirectory | None:
     """Return the directory of the host whose key file this is, or is a link to."""
-    for file in (key_file.absolute(), key_file.resolve()):
+    for file in (key_file.absolute(), real_path(key_file)):
         directory = HostDirectory(file.parent)
         if directory.keys == file and SourceFile(directory.identity_file).exists():
             return directory

@@ -44,12 +44,13 @@ class _Way(NamedTuple):
     Attributes:
         end: The last entry that exists, under a name that no rename or link can redirect.
         status: The status of that entry.
+        missing: The names that follow it.
         owned: The entries on the way with which another user than root can redirect it, in order.
     """
 
     end: Path
     status: os.stat_result
-    is_complete: bool
+    missing: list[str]
     owned: list[os.stat_result]
 
     @property
@@ -60,7 +61,7 @@ class _Way(NamedTuple):
     def service_entry(self) -> os.stat_result | None:
         """The first of the `owned` entries that belongs to the user of the systemd services."""
         assert sys.platform == "linux"
-        with suppress(FileNotFoundError, KeyError):
+        with suppress(OSError, KeyError):
             # With separate nodes, the user owns only the directories below this one.
             uid = SERVICE_DIRECTORY.stat().st_uid or pwd.getpwnam(SERVICE_USER).pw_uid
             return next((it for it in self.owned if it.st_uid == uid), None)
@@ -80,6 +81,16 @@ def read_file(path: Path) -> bytes:
     return path.read_bytes()
 
 
+def real_path(path: Path) -> Path:
+    """Resolve a path's links. Raise Trap if `read_file` would refuse one, which the result hides."""
+    if _is_root():
+        with _walk(path) as way:
+            if way.owned:
+                _check_links(path, way)
+                return way.end.readlink().joinpath(*way.missing)
+    return Path(os.path.realpath(path))
+
+
 def owner_of(path: Path, *, is_new: bool = False) -> User | None:
     """Return the user as whom root must change a path, or None if this process can do that itself.
 
@@ -90,7 +101,7 @@ def owner_of(path: Path, *, is_new: bool = False) -> User | None:
         return None
     with _walk(path) as way:
         if (entry := way.service_entry) is None:
-            is_roots = way.is_complete and way.status.st_uid == 0 and not way.link_owners
+            is_roots = way.status.st_uid == 0 and not (way.missing or way.link_owners)
             if is_new or is_roots or not way.owned:
                 return None
             entry = next((it for it in way.owned if stat.S_ISLNK(it.st_mode)), way.owned[-1])
@@ -181,15 +192,19 @@ def _opened(path: Path) -> Iterator[Path]:
 def _check(path: Path, way: _Way) -> None:
     """Raise OSError if the path is missing, or if a user has made it lead to what is not that user's."""
     status = way.status
-    if not way.is_complete:
+    if way.missing:
         raise _error(errno.ENOENT, path)
-    if others := [uid for uid in way.link_owners if uid != status.st_uid]:
-        raise Trap(path, f"a link of user {others[0]} leads it to a file of user {status.st_uid}")
+    _check_links(path, way)
     if stat.S_ISFIFO(status.st_mode) and way.owned:
         raise Trap(path, "it is a named pipe")
     service = way.service_entry
     if service and stat.S_ISREG(status.st_mode) and status.st_nlink > 1 and status.st_uid != service.st_uid:
         raise Trap(path, f"it is a hard link to a file of user {status.st_uid}")
+
+
+def _check_links(path: Path, way: _Way) -> None:
+    if others := [uid for uid in way.link_owners if uid != way.status.st_uid]:
+        raise Trap(path, f"a link of user {others[0]} leads it to a file of user {way.status.st_uid}")
 
 
 def _error(number: int, path: Path) -> OSError:
@@ -229,4 +244,4 @@ def _walk(path: Path) -> Iterator[_Way]:
                 raise _error(errno.ELOOP, path)
             else:
                 names += reversed(Path(os.readlink("", dir_fd=int(pinned.name))).parts)
-        yield _Way(end, status, not names, owned)
+        yield _Way(end, status, names[::-1], owned)

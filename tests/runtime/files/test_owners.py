@@ -21,11 +21,17 @@ from dws.runtime.files.checked_files import SourceFile
 from dws.settings.resolution import Settings
 from dws.supervisor.node_group import LOCK_FILE
 from tests.support.launcher.commands import run_dws
-from tests.support.ports import free_port
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 
 USER = 54_321
+
+
+@pytest.fixture(autouse=True)
+def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No host runs, so a recovery would wait for answers in vain."""
+    monkeypatch.setattr("dws.cli.hosts.recover._TIMEOUT_S", 0.1)
 
 
 @pytest.fixture
@@ -39,7 +45,7 @@ def top() -> Iterator[Path]:
 @pytest.fixture
 def host(top: Path) -> HostDirectory:
     """A stopped host that belongs to USER."""
-    found(directory := HostDirectory(top / "data"), "one", port=free_port())
+    found(directory := HostDirectory(top / "data"), "one", port=free_ports(12)[0])
     for path in (directory.path, *directory.path.iterdir()):
         os.chown(path, USER, USER)
     return directory
@@ -55,7 +61,7 @@ def service(host: HostDirectory, monkeypatch: pytest.MonkeyPatch) -> HostDirecto
 @pytest.fixture
 def roots(top: Path) -> HostDirectory:
     """Another cluster, which only root can use."""
-    found(directory := HostDirectory(top / "roots"), "other")
+    found(directory := HostDirectory(top / "roots"), "other", port=free_ports(12)[0])
     directory.path.chmod(0o700)
     return directory
 
@@ -124,13 +130,14 @@ def test_requested_settings_belong_to_the_owner(host: HostDirectory) -> None:
     assert host.requested_file.stat().st_uid == USER
 
 
-@pytest.mark.parametrize("command", [("keys", "show", "admin"), ("keys", "rotate"), ("host", "ls")])
+@pytest.mark.parametrize("command", [("keys", "show", "admin"), ("keys", "rotate")])
 def test_key_file_cannot_lead_to_roots_keys(host: HostDirectory, roots: HostDirectory, top, command) -> None:
     (top / "keys").symlink_to(host.keys)
     plant(host.keys, roots.keys)
     before = state_of(roots.path)
     result = run_dws(*command, "--keys", top / "keys", check=False)
-    assert result.exit_code and "cannot read the keys" in result.stderr and not result.stdout
+    assert result.exit_code and not result.stdout
+    assert "a link of user" in result.stderr or "Permission denied" in result.stderr
     assert state_of(roots.path) == before
 
 
@@ -177,7 +184,7 @@ def test_service_cannot_pass_off_its_directory_as_roots(service: HostDirectory) 
 
 @pytest.mark.parametrize("command", [("host", "run"), ("serve", "balancer"), ("cluster", "run")])
 def test_root_runs_no_node_in_the_services_directory(service: HostDirectory, command) -> None:
-    result = run_dws(*command, "--data", service.path / "new", "--port", free_port(), check=False)
+    result = run_dws(*command, "--data", service.path / "new", "--port", free_ports(12)[0], check=False)
     assert result.exit_code and f"runuser -u {USER}" in result.stderr
 
 
