@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 
 import click
 
+from dws.cli.lazy_group import FULL_HELP
 from dws.cli.program import program
 from loadgen.cli import cli as loadgen
 
@@ -55,6 +56,7 @@ def command_pages() -> dict[str, str]:
     pages = {}
     for name, root in {"dws": program, "dws-loadgen": loadgen}.items():
         context = click.Context(root, info_name=name, **root.context_settings)
+        context.meta[FULL_HELP] = True
         overview = _section(context, 1)
         for child in _subcommands(context):
             term, path = f"`{child.info_name}`", f"{name}/{child.info_name}.md"

@@ -1,15 +1,18 @@
 """A click group that imports each subcommand on first use."""
 
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from importlib import import_module
 from keyword import iskeyword
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
+
+#: The key in `Context.meta` that makes the help show the summary of every command, as the manual does.
+FULL_HELP: Final = "dws.full_help"
 
 
 class LazyGroup(click.Group):
@@ -18,14 +21,15 @@ class LazyGroup(click.Group):
     Args:
         sections: The commands under each heading of the help, as name: (module in dws.cli, summary).
         linux_only: The commands that other systems can neither run nor import.
+        common: If given, the help shows only these commands with their summaries, and names the others.
     """
 
     def __init__(
         self, sections: Mapping[str, Mapping[str, tuple[str, str]]], linux_only: Collection[str] = (),
-        **options: Any,
+        common: Sequence[str] = (), **options: Any,
     ) -> None:  # fmt: skip
         super().__init__(**options)
-        self._sections = sections
+        self._sections, self._common = sections, common
         self._unavailable = () if sys.platform == "linux" else linux_only
         self._modules: dict[str, str] = {}
         for section in sections.values():
@@ -49,9 +53,17 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, self.commands))
-        for heading, section in self._sections.items():
+        is_short = self._common and not ctx.meta.get(FULL_HELP)
+        for heading, names in ({"Common commands": self._common} if is_short else self._sections).items():
             with formatter.section(heading):
-                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in section.items()])
+                formatter.write_dl([(name.ljust(width), self.commands[name].help or "") for name in names])
+        if is_short:
+            rows = [
+                (heading, ", ".join(name for name in names if name not in self._common))
+                for heading, names in self._sections.items()
+            ]
+            with formatter.section(f"Other commands (see `{ctx.command_path} COMMAND --help`)"):
+                formatter.write_dl(rows)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the commands before the options."""

@@ -98,6 +98,11 @@ _SECTIONS: Final = {
     },
 }
 
+#: The commands that a new user needs.
+_COMMON: Final = (
+    "setup", "login", "deploy", "rollback", "domain", "proxy", "put", "get", "ls", "bucket", "access-key",
+    "backup-schedule", "alert", "status", "doctor", "host",
+)  # fmt: skip
 #: Groups with commands that run until they are stopped.
 _LONG_LIVED: Final = ("serve", "cluster", "host")
 #: Global options that are valid only with a subcommand that also has them.
@@ -156,6 +161,7 @@ class Program(LazyGroup):
 @click.group(
     cls=Program,
     sections=_SECTIONS,
+    common=_COMMON,
     linux_only=("setup", "upgrade", "config", "cluster", "serve", "sim", "salvage"),
     invoke_without_command=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},

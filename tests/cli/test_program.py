@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
+from docs.generator.commands import command_pages, escaped
 from dws.cli import handle_version_flag
 from dws.cli.program import program
 from tests.cli.fake_client import Run
@@ -25,12 +26,22 @@ def test_dws_without_a_command_shows_the_help(run: Run) -> None:
     assert result.stderr == run("--help").stdout
 
 
-def test_help_states_the_purpose_and_then_lists_every_command_once_by_task(run: Run) -> None:
-    _, purpose, _, *sections = run("--help").stdout.partition("\n\nOptions:")[0].split("\n\n")
+def test_help_states_the_purpose_explains_the_common_commands_and_names_all_others(run: Run) -> None:
+    _, purpose, _, first, rest = run("--help").stdout.partition("\n\nOptions:")[0].split("\n\n")
     assert "websites" in purpose
-    groups = [re.findall(r"^  (\S+)", section, re.MULTILINE) for section in sections]
-    assert [name for group in groups for name in group] == COMMANDS
+    common = re.findall(r"^  (\S+)", first, re.MULTILINE)
+    assert {"setup", "deploy", "put", "doctor"} <= set(common) and len(common) <= 16
+    assert all(f"{name} {program.commands[name].help}" in " ".join(first.split()) for name in common)
+    groups = [re.split(r"  +", row)[2].split(", ") for row in rest.splitlines()[1:]]
+    assert sorted(common + [name for group in groups for name in group]) == sorted(COMMANDS)
     assert len(COMMANDS) == 52 and max(map(len, groups)) <= 8
+
+
+def test_generated_reference_has_the_summary_and_the_help_of_every_command() -> None:
+    pages = command_pages()
+    for name, command in program.commands.items():
+        assert f"[`{name}`](dws/{name}.md)\n: {escaped(command.help or '')}\n" in pages["reference/dws.md"]
+        assert f"# dws {name}\n" in pages[f"reference/dws/{name}.md"]
 
 
 @pytest.mark.parametrize("group", ["node", "serve", "cluster", "sim", "trace"])
