@@ -229,7 +229,7 @@ def space_remedy(kept_bytes: int) -> str:
     """Return the advice for full web servers if only the size of the cluster's history is known."""
     purge = " or purge history with `dws history /BUCKET/ --purge`" if kept_bytes else ""
     return (
-        f"remove pages{purge}; `dws status` shows what takes the space. Otherwise add a server. If other"
+        f"remove files{purge}; `dws status` shows what takes the space. Otherwise add a server. If other"
         " programs' files fill the disk, delete those"
     )
 

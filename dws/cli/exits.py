@@ -31,8 +31,8 @@ INTERRUPTED: Final = 130
 MEANINGS: Final = {
     OK: "success",
     FAILED: "general failure, or broken pipe",
-    USAGE: "invalid arguments, settings or page names; nothing was sent",
-    NOT_FOUND: "page, bucket, access key, domain or host not found",
+    USAGE: "invalid arguments, settings or file names; nothing was sent",
+    NOT_FOUND: "file, bucket, access key, domain or host not found",
     UNREACHABLE: "cluster unreachable, timed out, or outcome unknown",
     CONFLICT: "precondition failed, or checksum mismatch",
     NOT_ALLOWED: "the key is missing, invalid, or lacks permission",
@@ -51,7 +51,7 @@ class ExplainedNotFound(errors.NotFound):
 
 
 _HINTS: Final[dict[type[BaseException], str]] = {
-    errors.NotFound: "run `dws ls` to list the pages",
+    errors.NotFound: "run `dws ls` to list the files",
     NotInHistory: "run `dws history NAME` to list the versions",
     ExplainedNotFound: "",
     errors.NotConfigured: "",

@@ -60,7 +60,7 @@ def warn_of_each(warnings: Iterable[str]) -> None:
 def report_missing(names: Sequence[str]) -> int:
     """Print an error for each missing page. Return exit code 3 if there are any, and 0 otherwise."""
     for name in names:
-        say(f"dws: error: {printable(name)}: there is no such page")
+        say(f"dws: error: {printable(name)}: there is no such file")
     return exits.NOT_FOUND if names else exits.OK
 
 
@@ -150,7 +150,7 @@ def to_json(value: Any, indent: int | None = None) -> str:
 
 
 def pages_text(count: int) -> str:
-    return counted(count, "page")
+    return counted(count, "file")
 
 
 def folders_text(folders: Sequence[str]) -> str:

@@ -23,12 +23,12 @@ _SECTIONS: Final = {
         "profile": ("logins.commands", "List the saved logins, and choose the default one."),
     },
     "Files": {
-        "put": ("files.uploads", "Upload files and directories as pages."),
-        "get": ("files.downloads", "Download pages to files or to standard output."),
-        "ls": ("files.pages", "List pages, sorted by name."),
-        "stat": ("files.pages", "Show the metadata of pages and the servers that store them."),
-        "mv": ("files.moves", "Rename or move a page or a folder."),
-        "rm": ("files.pages", "Remove pages."),
+        "put": ("files.uploads", "Upload files and directories."),
+        "get": ("files.downloads", "Download files, or print them to standard output."),
+        "ls": ("files.pages", "List files, sorted by name."),
+        "stat": ("files.pages", "Show the metadata of files and the servers that store them."),
+        "mv": ("files.moves", "Rename or move a file or a folder."),
+        "rm": ("files.pages", "Remove files."),
     },
     "Sites": {
         "deploy": ("deploys.releases", "Deploy a directory or zip as a new release of a site."),
@@ -55,15 +55,15 @@ _SECTIONS: Final = {
         "audit": ("tenancy.audit", "Show who changed buckets, access keys, domains and releases."),
     },
     "History and backups": {
-        "history": ("versions.history", "List the versions and removals of a page or folder, or purge them."),
-        "undo": ("versions.undo", "Bring a page or folder back to an earlier time."),
-        "backup": ("backups.backup", "Back up every page of a running cluster."),
+        "history": ("versions.history", "List the versions and removals of a file or folder, or purge them."),
+        "undo": ("versions.undo", "Bring a file or folder back to an earlier time."),
+        "backup": ("backups.backup", "Back up every file of a running cluster."),
         "backup-schedule": ("backups.schedule", "Make the cluster back itself up every day."),
         "backup-key": (
             "backups.backup_key",
             "Create the recovery key of encrypted backups, and print it once.",
         ),
-        "restore": ("backups.restore", "Restore pages from a backup."),
+        "restore": ("backups.restore", "Restore files from a backup."),
         "salvage": ("backups.salvage", "Copy the files out of a stopped host's data directory."),
     },
     "Setup": {
@@ -80,7 +80,7 @@ _SECTIONS: Final = {
         "cluster": ("nodes.whole_cluster", "Run a whole cluster on this host."),
         "serve": ("nodes.serve", "Run a single node."),
         "node": ("nodes.maintenance", "Drain, pause, resume or remove a node."),
-        "rebalance": ("nodes.rebalance", "Spread pages evenly over all web servers."),
+        "rebalance": ("nodes.rebalance", "Spread files evenly over all web servers."),
         "bulk": ("diagnostics.bulk", "List and abandon unfinished changes of many files."),
     },
     "Diagnostics": {
@@ -92,7 +92,7 @@ _SECTIONS: Final = {
         "logs": ("diagnostics.logs", "Show the recent refused and failed requests, and why."),
         "alert": ("diagnostics.alerts", "Send problems to mail, chat or a webhook."),
         "lost": ("diagnostics.lost", "List the files that have no copy left, and accept their loss."),
-        "why": ("diagnostics.cluster", "Show what answers a URL, or which server serves a page."),
+        "why": ("diagnostics.cluster", "Show what answers a URL, or which server serves a file."),
         "trace": ("diagnostics.trace", "Run an operation and show each message that it sends and receives."),
         "sim": ("simulation.sim", "Simulate a cluster in virtual time, or replay a node's recording."),
     },
@@ -168,7 +168,7 @@ class Program(LazyGroup):
     epilog=f"""\b
 Examples:
   dws put site/ --to /            upload a directory, storing each file on two servers
-  dws get /index.html -o -        print a page
+  dws get /index.html -o -        print a file
   dws login dws.example.org       manage a remote cluster from this computer
   dws -b tcp://192.0.2.10:5600 status --watch
 
@@ -187,7 +187,7 @@ in the current directory, ~/.config/dws and /etc/dws, in this order, unless DWS_
 def program(ctx: click.Context) -> None:
     """Host websites and S3-compatible file storage on your own servers.
 
-    dws keeps each file, called a page, on several servers, and serves it from the least loaded one.
+    dws keeps each file on several servers, and serves it from the least loaded one.
     """
     ctx.ensure_object(Session)
     if ctx.invoked_subcommand not in _LONG_LIVED:

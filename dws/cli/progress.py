@@ -53,7 +53,7 @@ class ProgressBar:
     """
 
     def __init__(
-        self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "page",
+        self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "file",
         prints_data: bool = False,
     ) -> None:  # fmt: skip
         self._is_shown = _has_terminal() and (not prints_data or _is_stdout_a_file())
@@ -77,7 +77,7 @@ class ProgressBar:
         if self._is_shown:
             self._thread.join()
 
-    def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "page") -> None:
+    def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "file") -> None:
         """Start the next phase of the command, and count from zero."""
         self._label, self._unit, self._note = label, unit, ""
         self._phase += 1

@@ -22,7 +22,7 @@ allow_public_option = click.option(
     "--allow-public", is_flag=True, help="Go on even if more people can then read protected content."
 )
 allow_losses_option = click.option(
-    "--allow-losses", is_flag=True, help="Go on even if that replaces edits, or takes pages off a site."
+    "--allow-losses", is_flag=True, help="Go on even if that replaces edits, or takes files off a site."
 )
 allow_secret_option = click.option(
     "--allow-secret", metavar="PATH", multiple=True, type=PATH_TEXT,

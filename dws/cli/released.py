@@ -59,8 +59,8 @@ def note_deployed_file(client: "Client", name: str) -> None:
     """Say so if `name` is below a deployed site, whose files have no history under their own names."""
     for site, _ in _deployed(client, _states_above(client, [name])):
         output.say(
-            f"dws: {site_text(site)} serves deployed releases, whose files are not pages of their own and may"
-            " still be served; `dws releases` lists them, and the history guide explains how to purge one"
+            f"dws: {site_text(site)} serves deployed releases, whose files have no history of their own and"
+            " may still be served; `dws releases` lists them, and the history guide explains how to purge one"
         )
 
 
@@ -92,10 +92,10 @@ def note_active_release(client: "Client", names: Iterable[str]) -> None:
         for site, state in _deployed(client, states):
             output.say(
                 f"dws: HTTP visitors of {site_text(site)} get release {state.shown};"
-                f" this command only reads pages stored with `dws put`, and {_listing_advice(site)}"
+                f" this command only reads files stored with `dws put`, and {_listing_advice(site)}"
             )
     except DwsError as error:
-        output.warn(f"could not check whether visitors get a release instead of these pages: {error}")
+        output.warn(f"could not check whether visitors get a release instead of these files: {error}")
 
 
 def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> str:

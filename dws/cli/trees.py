@@ -34,7 +34,7 @@ def check_name_or_prefix(name: str, is_prefix: bool) -> None:
     """Raise BadName unless `name` is a valid page name. A prefix may also be `/` or end in a slash."""
     if name and not name.startswith("/") and not name_error(meant_name(name).rstrip("/")):
         suggestion = f"did you mean {printable(meant_name(name))}?"
-        raise BadName(f"page name {name[:80]!r}: must start with '/'; {suggestion}")
+        raise BadName(f"file name {name[:80]!r}: must start with '/'; {suggestion}")
     if not is_prefix:
         check_name(name)
     elif not name or name_error(name.removesuffix("/") + "/page"):
@@ -49,13 +49,13 @@ def check_typed_target(name: str) -> None:
     if "\r" in name.removesuffix("/Icon\r"):
         # No client can store a top-level folder with a control character.
         remedy = "" if name_error(name) else "; if the name is right, use S3 or the Python API"
-        raise BadName(f"page name {name[:80]!r}: {STRAY_RETURN}{remedy}")
+        raise BadName(f"file name {name[:80]!r}: {STRAY_RETURN}{remedy}")
 
 
 def reject_tenancy_history(names: Iterable[str]) -> None:
     """Raise BadName if a command asks for the history of the cluster's configuration, which has none."""
     if name := next((it for it in names if kind_of(f"{it}/") in SYSTEM), None):
-        raise BadName(f"page name {name[:80]!r}: the cluster's configuration has no history; see `dws audit`")
+        raise BadName(f"file name {name[:80]!r}: the cluster's configuration has no history; see `dws audit`")
 
 
 def relative(name: str, prefix: str) -> str:
@@ -72,7 +72,7 @@ def unfit_targets(
     targets: Callable[[], Iterable[Target]], directory: Path, *, skip_unfit: bool,
     on_checked: Callable[[], None] = lambda: None,
 ) -> set[Target]:  # fmt: skip
-    """Return the pages that cannot be saved as files under `directory`. Call `on_checked` for each page.
+    """Return the pages that cannot be saved under `directory`. Call `on_checked` for each page.
 
     If there are any, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
     """
@@ -80,7 +80,7 @@ def unfit_targets(
     lines = sorted({printable(text) for text in unfit.values()})
     if lines and not skip_unfit:
         raise DwsError(
-            f"these pages cannot be saved as files under {directory}, so nothing was written; use "
+            f"these files cannot be saved under {directory}, so nothing was written; use "
             "--skip-unfit to skip them:\n  " + "\n  ".join(lines)
         )
     for line in lines:

@@ -25,7 +25,7 @@ def expand_wildcards(paths: Iterable[str]) -> Iterator[str]:
 def page_prefix(text: str) -> str:
     """Return a prefix of page names. Refuse a Windows path, which would become a part of each name."""
     if sys.platform == "win32" and ("\\" in text or re.match(r"[A-Za-z]:/", text)):
-        raise click.BadParameter(f"{text} is a Windows path; write a page prefix such as /docs/api")
+        raise click.BadParameter(f"{text} is a Windows path; write a prefix such as /docs/api")
     return text
 
 

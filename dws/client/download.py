@@ -39,7 +39,7 @@ _REPORT_TIMEOUT_S: Final = 1.0
 #: The backoff step and the maximum backoff between lookups that found no working replica.
 _BACKOFF_S: Final = 0.05
 _BACKOFF_MAX_S: Final = 1.0
-NOT_IN_SYNC: Final = "the servers that may store the page are not in sync with the balancer yet"
+NOT_IN_SYNC: Final = "the servers that may store the file are not in sync with the balancer yet"
 
 
 class Corruption(str):
@@ -124,7 +124,7 @@ class LocatePages(Operation):
             self.fail(message.exception())
             return []
         if not self._is_valid_reply(message):
-            self.fail(BadRequest("the balancer sent an unexpected reply to a page lookup"))
+            self.fail(BadRequest("the balancer sent an unexpected reply to a file lookup"))
             return []
         self.directory.learn(message)
         if self._locations is not None:
@@ -448,7 +448,7 @@ class ReadPages(LocatePages):
 
 
 def not_found(names: list[str]) -> NotFound:
-    return NotFound(f"no such page: {names_text(names, 5)}")
+    return NotFound(f"no such file: {names_text(names, 5)}")
 
 
 def no_live_copy(name: str, later: Later) -> Unavailable:

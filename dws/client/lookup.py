@@ -13,7 +13,7 @@ class NotInSync(Unavailable):
     """A temporary error: the servers that may store a page have not synchronized with the balancer yet."""
 
     def __init__(self, retry_s: float) -> None:
-        super().__init__("the servers that may hold this page are not in sync yet")
+        super().__init__("the servers that may hold this file are not in sync yet")
         self.retry_s = retry_s
 
     def __copy__(self) -> "NotInSync":
@@ -47,7 +47,7 @@ class LocatedPage(Page, gc=False):
         if self.later is not None and self.later.retry_s:
             raise NotInSync(self.later.retry_s)
         why = f"it was last on {self.later.last}" if self.later and self.later.last else COPIES_LOST
-        raise Unavailable(f"no live server holds this page; {why}")
+        raise Unavailable(f"no live server holds this file; {why}")
 
 
 class Lookup(Struct, gc=False):

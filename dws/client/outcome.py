@@ -23,7 +23,7 @@ ABORT_WAIT_S: Final = 2.0
 #: A removal needs the balancer's latest decision. For this long, a gateway uses that of its last write.
 _LAST_WRITE_S: Final = 1.0
 NOT_DECIDED: Final = "timed out before the batch was committed"
-NOT_ASKED: Final = "the balancer did not say whether the write took effect; check the pages with stat"
+NOT_ASKED: Final = "the balancer did not say whether the write took effect; check the files with stat"
 
 
 class BatchOperation(Operation):

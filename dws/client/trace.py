@@ -53,7 +53,7 @@ _BULK_TYPES: Final = (Read, Stage, Fetch)
 _DATA_TYPES: Final = (Locate, Reserve, Fetch, Read, Digests)
 #: Retry reasons for the request types that can be repeated even though the reply was correct.
 _RETRY_REASONS: Final[dict[Any, str]] = {
-    Locate: "no replica could serve the page, so all names are looked up again",
+    Locate: "no replica could serve the file, so all names are looked up again",
     Reserve: "the upload needs other servers",
 }
 
@@ -381,7 +381,7 @@ def _peer_text(peer: str) -> str:
 
 
 def _fetch_failure(peer: str, size: int) -> str:
-    return f"it did not fit in {peer}'s reply" if size == NO_ROOM else f"{peer} does not have the page"
+    return f"it did not fit in {peer}'s reply" if size == NO_ROOM else f"{peer} does not have the file"
 
 
 def _subjects(content: Any) -> list[Hashable]:

@@ -265,7 +265,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 file = PageFile(self._settings, name, **options)
             if size not in (None, file.size):
                 file.close()
-                raise stale_cache_error(name, f"the page has {file.size:,} bytes, not the expected {size:,}")
+                raise stale_cache_error(name, f"the file has {file.size:,} bytes, not the expected {size:,}")
             return file
         if size is not None:
             raise TypeError(f"size is not an option for writing; open {name} without it")
@@ -439,7 +439,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Return the new name of each page and folder marker that fsspec would copy to another name."""
         AbstractFileSystem.copy(copies := _TransferPlan(self), path1, path2, recursive, maxdepth)
         if not copies.pairs:
-            raise OSError(errno.EISDIR, "no page was moved; a directory needs recursive=True", str(path1))
+            raise OSError(errno.EISDIR, "no file was moved; a directory needs recursive=True", str(path1))
         pairs = {self._changeable(source): self._changeable(target) for source, target in copies.pairs}
         names = {it.record.name: pairs[it.record.name] for it in self._client.stat(pairs) if it}
         for folder in pairs.keys() - names.keys():

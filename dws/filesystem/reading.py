@@ -42,7 +42,7 @@ class _CacheableRawPage(RawPage):
             marker.seek(0)
             if marker.read(len(digest)) != digest:
                 self.close()
-                raise stale_cache_error(self.page.name, "the block cache holds another version of the page")
+                raise stale_cache_error(self.page.name, "the block cache holds another version of the file")
         self.cache = cache
         for offset, chunk in self._chunks.items():
             self._keep(offset, chunk)

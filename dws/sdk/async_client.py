@@ -99,7 +99,7 @@ class AsyncOpenPage:
     def __init__(self, client: AsyncClient, reader: ChunkReader) -> None:
         self._client = client  # keeps the client from being garbage-collected and closed
         self._reader = reader
-        _close_if_dropped(self, f"page {reader.page.name}", lambda: reader.is_in_progress, reader.close)
+        _close_if_dropped(self, f"file {reader.page.name}", lambda: reader.is_in_progress, reader.close)
 
     @property
     def page(self) -> Page:

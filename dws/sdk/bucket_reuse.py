@@ -52,7 +52,7 @@ async def back_in_use(client: ClientCalls, bucket: Bucket, version: int, *, by_o
                     await reopen_apps(client, bucket.name, version)
                     return bucket.reopened()
                 raise Refused(
-                    f"{folder} holds pages of the removed bucket of this name; remove them with `dws rm -r"
+                    f"{folder} holds files of the removed bucket of this name; remove them with `dws rm -r"
                     f" --releases {folder}`, or bring that bucket back with `dws bucket reopen {bucket.name}`"
                 )
             newest, has_pages = max(newest, page.version), has_pages or page.revision.is_current

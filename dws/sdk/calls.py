@@ -479,7 +479,7 @@ class ClientCalls(ClientState):
         paths = {name: path for name, path, _ in files}
         if len(paths) < len(files):
             [(twice, _)] = Counter(name for name, _, _ in files).most_common(1)
-            raise BadRequest(f"duplicate page name in one batch: {twice}")
+            raise BadRequest(f"duplicate file name in one batch: {twice}")
         # The times are read first. Old content with a new time would look up to date to tools that sync.
         modified = {name: path.stat().st_mtime for name, path in paths.items()}
         items = await items_of(self._runner, paths, held, has_expiry=has_expiry)
@@ -608,7 +608,7 @@ class ClientCalls(ClientState):
         check_sendable([name])
         because: messages.Because = await self.internal.call(Why(name, self.place))
         if not because.version:
-            raise NotFound(f"no such page: {name}")
+            raise NotFound(f"no such file: {name}")
         return because
 
     async def node_stats(self, server: str, top: int = 20, number: int = 0) -> messages.NodeStatsAre:

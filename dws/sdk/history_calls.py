@@ -139,7 +139,7 @@ class HistoryCalls(ClientCalls):
         (await coverage_at(self, at)).require(name)
         reply = await versions_of(self, Versions(name, View.AT, 1, at=at, exact=True)).next()
         if not reply.versions or (record := reply.versions[0].record) is None:
-            raise NotFound(f"no such page at {time_text(at)}: {name}")
+            raise NotFound(f"no such file at {time_text(at)}: {name}")
         return record
 
     async def folders_without_history(self, at: float | datetime) -> list[str]:
@@ -195,7 +195,7 @@ class HistoryCalls(ClientCalls):
         if target != folder:
             requests.insert(0, Versions(target, View.ALL, LIST_MAX_ENTRIES, exact=True, version=version))
         elif version:
-            raise BadRequest(f"a version belongs to one page, but {target} is a folder")
+            raise BadRequest(f"a version belongs to one file, but {target} is a folder")
         for request in requests:
             pager = versions_of(self, request)
             async for reply in pager:
@@ -236,7 +236,7 @@ async def run_purge(
             lock = page.revision.lock if page.revision.is_listed else None
             (locked if lock and lock.protects(now, bypass_governance) else purged).append(page)
         elif version:
-            raise BadRequest(f"that is the current version of {target}; remove or replace the page first")
+            raise BadRequest(f"that is the current version of {target}; remove or replace the file first")
 
     await client._each_version(target, take, version)
     if version and not (purged or locked):

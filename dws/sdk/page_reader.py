@@ -194,6 +194,6 @@ class OpenPage(io.BufferedReader):
         if self._raw is not None and not self.closed and not is_ending():
             try:
                 # Omit `source`: a recorded warning would keep this page, and so its client, alive.
-                warnings.warn(f"unclosed page {self.page.name}", ResourceWarning, stacklevel=2)
+                warnings.warn(f"unclosed file {self.page.name}", ResourceWarning, stacklevel=2)
             finally:
                 self.close()

@@ -107,7 +107,7 @@ class PageWriter(io.BufferedRandom):
             self._is_abandoned = True
             # The user must notice the lost data, and Python hides a ResourceWarning by default.
             if os.getpid() == self._pid:
-                warnings.warn(f"unclosed page {self._page_name} was not stored", RuntimeWarning, stacklevel=2)
+                warnings.warn(f"unclosed file {self._page_name} was not stored", RuntimeWarning, stacklevel=2)
 
     def __del__(self) -> None:
         if self._is_ready:

@@ -114,7 +114,7 @@ class SiteCalls(ClientCalls):
         candidates += (folder for site in hosts for folder in folders_above(site))
         if pages.more:
             warnings.append(
-                f"{prefix} has more than {_LISTINGS_MAX * LIST_MAX_ENTRIES:,} pages, so some sizes and deeply"
+                f"{prefix} has more than {_LISTINGS_MAX * LIST_MAX_ENTRIES:,} files, so some sizes and deeply"
                 " nested sites without a domain or traffic may be missing; give a longer prefix to see them"
             )
             candidates += [prefix, *requests, *(await self._bounded_listing(prefix, "/")).folders]

@@ -182,7 +182,7 @@ class BatchWriter:
         self._on_progress = on_progress
         self._fed = items[0].source if isinstance(items[0].source, BufferedSource) else None
         known = sum(item.size for item in items) if all(item.size >= 0 for item in items) else None
-        text = items[0].name if len(items) == 1 else f"{len(items)} pages"
+        text = items[0].name if len(items) == 1 else f"{len(items)} files"
         self.progress = progress = Progress(0, len(items), 0, known, 0, copies, text)
         self._reported_bytes = 0
         stored: deque[tuple[int, int]] = deque()
@@ -423,7 +423,7 @@ def _read_whole(pages: Mapping[str, Any]) -> list[PutItem]:
             items.append(PutItem(name, spans, spans.size))
             continue
         else:
-            raise OverBound(f"{name}: a stream must be the only page of its put")
+            raise OverBound(f"{name}: a stream must be the only file of its put")
         items.append(PutItem(name, BytesSource(data), len(data), blake3(data).digest()))
     return items
 
@@ -433,7 +433,7 @@ def _read_file(name: str, path: Path) -> bytes:
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size > BATCH_MAX_BYTES:
-            raise OverBound(f"{name} has {size:,} bytes; a page over 64 MiB must be the only page of its put")
+            raise OverBound(f"{name} has {size:,} bytes; a file over 64 MiB must be the only file of its put")
         # Pipes and the files of /proc have content, but report a size of 0.
         data = file.read(size or BATCH_MAX_BYTES + 1)
     if len(data) > BATCH_MAX_BYTES:

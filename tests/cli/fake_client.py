@@ -171,7 +171,7 @@ class FakeClient:
         if self.raises:
             raise self.raises
         if name not in self.pages:
-            raise errors.NotFound(f"{name}: there is no such page")
+            raise errors.NotFound(f"{name}: there is no such file")
         return self.pages[name]
 
     def get(self, name: str, *, end: int) -> bytes:

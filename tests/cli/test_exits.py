@@ -98,7 +98,7 @@ USAGE_ERRORS = [
     (["get", "/a/../b"], "'..'"),
     (["get", "-r", "/", "-o", "-"], "-r cannot write to standard output"),
     (["get", "-r", "/", "-o", "x"], "-o x is a file, but -r requires a new or existing directory"),
-    (["get", "/a", "/b", "-o", "x"], "-o x is a file, but downloading 2 pages requires a new"),
+    (["get", "/a", "/b", "-o", "x"], "-o x is a file, but downloading 2 files requires a new"),
     (["ls", "docs"], "must start with '/'"),
     (["rm", "-r", "/"], "--yes"),
     (["rm", "/_dws/x"], "reserved"),
@@ -180,7 +180,7 @@ def test_silent_balancers_from_a_file_suggest_host_ls() -> None:
 
 
 def test_hint_does_not_depend_on_the_name_of_a_missing_page() -> None:
-    assert "dws ls" in exits.line_of(errors.NotFound("no such page: /AWS_ENDPOINT_URL"))
+    assert "dws ls" in exits.line_of(errors.NotFound("no such file: /AWS_ENDPOINT_URL"))
 
 
 def test_missing_argument_lists_its_choices_on_one_line(run: Run) -> None:

@@ -170,6 +170,32 @@ def test_every_help_has_examples(run: Run, command: list[str]) -> None:
     assert f"Examples:\n    dws {command[0]}" in result.stdout or "date | dws" in result.stdout
 
 
+#: The word "page" in any other use means a stored file.
+ALLOWED_PAGES = r"(web|HTML|error|index|home|front)[ -]pages?|page store|--[a-z-]*pages?|page\.html|pages}"
+#: These commands are for developers, who know the internal term.
+FOR_DEVELOPERS = ("sim",)
+
+
+def helps(context: click.Context) -> Iterator[tuple[str, str]]:
+    """The name and the help, on one line, of a command and of each listed command below it."""
+    yield context.command_path, " ".join(context.get_help().split())
+    if isinstance(group := context.command, click.Group):
+        for name in group.list_commands(context):
+            if name not in FOR_DEVELOPERS and (it := group.get_command(context, name)) and not it.hidden:
+                yield from helps(click.Context(it, context, name))
+
+
+def test_help_calls_a_stored_file_a_file_and_not_a_page() -> None:
+    found = dict(helps(click.Context(program, info_name="dws", terminal_width=10_000)))
+    assert {"dws", "dws put", "dws cert dns add", "dws host run"} <= found.keys()
+    uses = [
+        (command, use)
+        for command, text in found.items()
+        for use in re.findall(r"(?i).{0,30}\bpages?\b.{0,30}", re.sub(ALLOWED_PAGES, "", text))
+    ]
+    assert uses == []
+
+
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
 def test_completion_prints_a_script(run: Run, shell: str) -> None:
     result = run("completion", shell)

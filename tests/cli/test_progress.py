@@ -40,10 +40,10 @@ def read_until(descriptor: int, text: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("total", "done", "parts"),
     [
-        ((4000, 0), (1000, 0), [b" 25%", b"1,000/4,000 pages"]),
-        ((0, 0), (1000, 0), [b" 1,000 pages"]),
+        ((4000, 0), (1000, 0), [b" 25%", b"1,000/4,000 files"]),
+        ((0, 0), (1000, 0), [b" 1,000 files"]),
         ((0, 4 << 30), (0, 1 << 30), [b" 25%", b"1.0 GiB/4.0 GiB"]),
-        ((10, 0), (20, 0), [b"100%", b" 20 pages"]),
+        ((10, 0), (20, 0), [b"100%", b" 20 files"]),
     ],
 )
 def test_bar_shows_the_share_and_the_count(monkeypatch, total, done, parts):
@@ -61,8 +61,8 @@ def test_bar_shows_a_rate_while_the_work_advances(monkeypatch):
         seen = b""
         for done in range(10, 50, 10):
             bar.advance(10)
-            seen = read_until(screen, b"%d/100 pages" % done)
-        assert re.search(rb"40/100 pages, \d+/s", seen + read_until(screen, b"/s"))
+            seen = read_until(screen, b"%d/100 files" % done)
+        assert re.search(rb"40/100 files, \d+/s", seen + read_until(screen, b"/s"))
 
 
 def test_callback_progress_adds_to_finished_work_without_double_counting(monkeypatch):
@@ -70,9 +70,9 @@ def test_callback_progress_adds_to_finished_work_without_double_counting(monkeyp
     with terminal(monkeypatch) as screen, ProgressBar("job", 100) as bar:
         bar.advance(10)
         bar(Progress(5, 20, 0, None, 0, 0, ""))
-        read_until(screen, b"15/100 pages")
+        read_until(screen, b"15/100 files")
         bar.advance(20)
-        assert b"35/100" not in read_until(screen, b"30/100 pages")
+        assert b"35/100" not in read_until(screen, b"30/100 files")
 
 
 @pytest.mark.parametrize("columns", [20, 50, 80])

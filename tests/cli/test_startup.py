@@ -36,5 +36,5 @@ def test_put_does_not_load_the_calls_that_manage_a_cluster(shared_cluster, tmp_p
         (tmp_path / f"{number}.txt").write_text("a")
     folder = f"/{shared_cluster.bucket()}/"
     result = finish(shared_cluster.spawn("put", str(tmp_path), "--to", folder, env={"PYTHONVERBOSE": "1"}))
-    assert result.stdout.startswith(f"stored {count} page")
+    assert result.stdout.startswith(f"stored {count} file")
     assert "import 'dws.bulk.review'" in result.stderr and "import 'dws.sdk.all_calls'" not in result.stderr

@@ -199,7 +199,7 @@ def test_trace_shows_failover_from_a_server_that_lacks_the_page() -> None:
     hand = read(Library(a=(b"x", [1, 2]), b=(b"y", [1, 2])), "/a", "/b")
     hand.library.empty.add(1)
     hand.run()
-    assert hand.notes() == {"failover to web-2: web-1 does not have the page"}
+    assert hand.notes() == {"failover to web-2: web-1 does not have the file"}
     hand = stream(Library(a=(b"x", [1, 2])))
     hand.library.empty.add(1)
     hand.run()
@@ -214,7 +214,7 @@ def test_trace_shows_a_new_lookup_if_no_replica_can_serve_the_page() -> None:
     for _ in range(6):
         hand.step()
     locates = [step for step in hand.steps if step.message == "locate"]
-    assert locates[1].note == "retry: no replica could serve the page, so all names are looked up again"
+    assert locates[1].note == "retry: no replica could serve the file, so all names are looked up again"
 
 
 def test_lookup_retries_after_the_first_are_marked_as_routine() -> None:

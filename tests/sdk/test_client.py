@@ -73,7 +73,7 @@ def test_an_entry_for_a_page_outside_the_call_is_refused(
         async with dws.connect_async(silent) as client:
             await call(client)
 
-    message = f"{argument}: '/lock' is not a page of this call"
+    message = f"{argument}: '/lock' is not a file of this call"
     with dws.connect(silent) as client, pytest.raises(dws.ConfigError, match=message):
         call(client)
     with pytest.raises(dws.ConfigError, match=message):

@@ -56,7 +56,7 @@ _count_option = partial(click.option, metavar="N", type=click.IntRange(min=1))
     epilog="""\b
 Examples:
   dws backup s3://backups/dws          back up to the store that the AWS_ variables name
-  dws backup /srv/backup               back up all pages, downloading only new content
+  dws backup /srv/backup               back up all files, downloading only new content
   dws backup /srv/backup --keep 30     also delete all but the newest 30 backups
   dws backup /srv/backup --verify      check the existing data first, and replace damaged files
 """,
@@ -79,7 +79,7 @@ Examples:
 @click.option(
     "--force-prune",
     is_flag=True,
-    help="With --keep: delete old backups even if the new one has lost most pages or is incomplete.",
+    help="With --keep: delete old backups even if the new one has lost most files or is incomplete.",
 )
 @click.option("--prune-only", is_flag=True, help="With --keep: make no backup, and only delete old ones.")
 @click.option("--verify", is_flag=True, help="First verify the checksums of all data already in TARGET.")
@@ -91,24 +91,24 @@ def backup(
     keep_weekly: int | None, keep_monthly: int | None, force_prune: bool, prune_only: bool, verify: bool,
     take_over: bool, yes: bool, with_versions: bool, allow_losses: bool,
 ) -> int:  # fmt: skip
-    """Back up every page of a running cluster.
+    """Back up every file of a running cluster.
 
     TARGET is a directory or s3://BUCKET/PREFIX. For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
     AWS_ENDPOINT_URL, and first create the recovery key with `dws backup-key`. To let the cluster make a
     backup every day, use `dws backup-schedule`.
 
     The backup includes buckets, access keys (with encrypted secrets), domains and the audit log. It has
-    each page's Object Lock, and all older versions that S3 clients can list, but no other history. An
+    each file's Object Lock, and all older versions that S3 clients can list, but no other history. An
     encrypted backup also has the cluster's key file. A directory stays as its first backup was.
 
     Backups are incremental: content that TARGET already has is not downloaded again. `dws restore` restores
-    pages with their modification times and content types. An interrupted backup does not affect earlier
+    files with their modification times and content types. An interrupted backup does not affect earlier
     backups; run the same command again to resume it.
 
     An unencrypted directory is closed to other users. Versions that cannot be read are named and left out,
     with exit code 5.
 
-    If a deployed site lacks files, or if --keep is given and the new backup lacks more than half of the pages
+    If a deployed site lacks files, or if --keep is given and the new backup lacks more than half of the files
     of the last good backup, no old backup is deleted and the exit code is 5.
 
     If another cluster or a clone made the newest backup, or this cluster was rolled back, no backup is made

@@ -76,7 +76,7 @@ def list_backups(session: Session, archive: BackupReader) -> int:
             )
             for name, end in backups.items()
         ]  # fmt: skip
-        output.data(output.table(["backup", ">pages", ">bytes", ">older versions", ">left out"], rows))
+        output.data(output.table(["backup", ">files", ">bytes", ">older versions", ">left out"], rows))
         for name, end in backups.items():
             if not end.one_moment:
                 output.say(f"backup {name} is not a snapshot of one moment")
@@ -98,8 +98,8 @@ def _versions_text(count: int | None, size_bytes: int | None) -> str:
     epilog="""\b
 Examples:
   dws restore /srv/backup --list             list the backups
-  dws restore /srv/backup                    restore missing pages from the newest backup
-  dws restore /srv/backup /docs --overwrite  revert /docs and the pages under /docs/
+  dws restore /srv/backup                    restore missing files from the newest backup
+  dws restore /srv/backup /docs --overwrite  revert /docs and the files under /docs/
   dws restore /srv/backup --at 2026-12-18 --dry-run
   dws restore s3://backups/dws /shop/images  restore one folder, with the key in DWS_BACKUP_KEY
   dws restore s3://backups/dws --verify      read and check all backups
@@ -111,8 +111,8 @@ Examples:
     "--at", metavar="TIME", type=times.backup_time,
     help="Use the newest backup made at or before this time (UTC), such as 2d or 2026-12-18.",
 )  # fmt: skip
-@click.option("--overwrite", is_flag=True, help="Replace pages that differ, and set missing locks.")
-@click.option("--permanent", is_flag=True, help="Restore pages without an expiry, including expired pages.")
+@click.option("--overwrite", is_flag=True, help="Replace files that differ, and set missing locks.")
+@click.option("--permanent", is_flag=True, help="Restore files without an expiry, including expired files.")
 @prompts.allow_public_option
 @click.option(
     "--merge-bucket", "merged", metavar="NAME", multiple=True,
@@ -128,19 +128,19 @@ def restore(
     permanent: bool, allow_public: bool, merged: tuple[str, ...], dry_run: bool, lists: bool, verify: bool,
     backup_key: Path | None, as_of: float | None,
 ) -> int:  # fmt: skip
-    """Restore pages from a backup.
+    """Restore files from a backup.
 
     TARGET is a directory or s3://BUCKET/PREFIX. Encrypted backups need the recovery key. --list and --verify
     need no cluster. To recover a whole cluster on an empty host, use `dws setup --from-backup`.
 
-    Missing pages are restored with their content type, modification time and number of copies. Pages that
+    Missing files are restored with their content type, modification time and number of copies. Files that
     have changed since the backup are left alone and cause exit code 5, unless --overwrite replaces them.
-    Pages that are not in the backup are never removed.
+    Files that are not in the backup are never removed.
 
-    Pages that were put with --keep get their original expiry. Pages that have already expired are skipped.
+    Files that were put with --keep get their original expiry. Files that have already expired are skipped.
 
     With --overwrite, each site returns to the release that was active in the backup, and keeps its later
-    releases. Pages with unchanged content also get back their expiry, number of copies, content type and
+    releases. Files with unchanged content also get back their expiry, number of copies, content type and
     tags, which can be lost when the balancer is started with --rebuild.
 
     The older versions in a backup are restored only into a bucket with S3 versioning, and locked versions
@@ -149,10 +149,10 @@ def restore(
 
     Missing buckets, access keys, domains and audit entries are restored too, which requires the admin key.
     Existing ones are never replaced, even with --overwrite. A PREFIX restores only its bucket's settings with
-    its pages. Pages are skipped if they would lose their privacy or their password, or if the name of their
+    its files. Files are skipped if they would lose their privacy or their password, or if the name of their
     bucket now belongs to another bucket.
 
-    The exit code is also 5 if such pages, locks or records are left out, or if a deployed site lacks files,
+    The exit code is also 5 if such files, locks or records are left out, or if a deployed site lacks files,
     in the backup or after the restore.
     """
     if verify and (lists or prefixes or overwrite or permanent or allow_public or merged or dry_run):
@@ -197,7 +197,7 @@ def restore(
         if not (dry_run or prefixes or restorer.incomplete or counts.keys() & LEFT_OUT):
             note_restore(client, archive, backup, bar)
     if not counts and prefixes:
-        output.say(f"dws: error: backup {backup} has no pages under {', '.join(prefixes)}")
+        output.say(f"dws: error: backup {backup} has no files under {', '.join(prefixes)}")
         output.say("a deployed site is restored as a whole, so name the site instead of a folder in it")
         return exits.NOT_FOUND
     if not dry_run:
@@ -256,7 +256,7 @@ def _report(session: Session, backup: str, end: BackupFooter, counts: Counter[st
     else:
         output.data(f"restored {_stored_text(counts)} from {backup}{_rest(counts)}")
         if counts[Outcome.DIFFERS]:
-            output.say("use --dry-run to list the pages that differ, or --overwrite to replace them")
+            output.say("use --dry-run to list the files that differ, or --overwrite to replace them")
 
 
 def _stored_text(counts: Counter[str]) -> str:

@@ -166,14 +166,14 @@ def off(session: Session, /) -> None:
     epilog="""\b
 Examples:
   dws backup-schedule run
-  dws backup-schedule run --force-prune    after you have removed most pages on purpose
+  dws backup-schedule run --force-prune    after you have removed most files on purpose
   dws backup-schedule run --take-over      after this machine was rolled back to a snapshot
 """
 )
 @click.option(
     "--force-prune",
     is_flag=True,
-    help="Delete old backups even if the new one has lost most pages or has an incomplete site.",
+    help="Delete old backups even if the new one has lost most files or has an incomplete site.",
 )
 @click.option("--verify", is_flag=True, help="First verify the checksums of all data already in the store.")
 @takeover_options

@@ -29,7 +29,7 @@ def offer_takeover(client: Client, standing: Standing, *, take_over: bool, yes: 
         return True
     output.warn(
         output.printable(
-            f"{standing.cause}. After a takeover, a recovery gets only this cluster's pages, and the other"
+            f"{standing.cause}. After a takeover, a recovery gets only this cluster's files, and the other"
             " cluster's backups fail, so this must not be a rehearsal or a clone. The existing backups"
             f" stay for at least {SPARED_DAYS} days"
         )

@@ -103,7 +103,7 @@ Examples:
 @click.option(
     "--grace", "grace_s", metavar="TIME", type=_grace_seconds,
     help="How long a replaced release's files stay available to browsers that already loaded one of its"
-    " pages.  [default: unchanged; initially 3d]",
+    " web pages.  [default: unchanged; initially 3d]",
 )  # fmt: skip
 @tree_options
 @click.option("--include-hidden", is_flag=True, help="Also publish names that start with a dot, like .env.")
@@ -123,9 +123,9 @@ def deploy(
     the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
     in `dws put`, but names that start with a dot are left out, except .well-known. If everything in a zip is
     in one folder, that folder is the site. A deploy that would publish a secret, drop a password, replace
-    edits or take pages off a site is refused. At a terminal, you are asked instead.
+    edits or take files off a site is refused. At a terminal, you are asked instead.
 
-    Pages previously stored under SITE with `dws put` stay in place, and the public ones become its first
+    Files previously stored under SITE with `dws put` stay in place, and the public ones become its first
     release. Visitors do not see later puts into the site while a deployed release is active.
     """
     if no_hidden and include_hidden:
@@ -405,7 +405,7 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool, **accepted: 
 Examples:
   dws rollback /blog
   dws rollback /blog 4
-  dws rollback /blog --grace 0     also cut off the pages that are still open
+  dws rollback /blog --grace 0     also cut off the web pages that are still open
 """
 )
 @click.argument("prefix", metavar="SITE")
@@ -416,7 +416,7 @@ Examples:
 )  # fmt: skip
 @click.option(
     "--old-passwords", is_flag=True,
-    help="Use only the passwords in the old release's files, even if that publishes protected pages.",
+    help="Use only the passwords in the old release's files, even if that publishes protected ones.",
 )  # fmt: skip
 @_consent_options
 @_deploy_command
@@ -430,8 +430,8 @@ def rollback(
     for a running deploy. It keeps the live passwords: if release N lacks them, a copy of it that has them is
     activated.
 
-    New visitors get nothing of the undone release. Pages that are still open keep its scripts, styles, fonts
-    and images during the site's grace period.
+    New visitors get nothing of the undone release. Web pages that are still open keep its scripts, styles,
+    fonts and images during the site's grace period.
     """
     with _site(session, prefix) as site:
         change = site.rollback(

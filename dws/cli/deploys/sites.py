@@ -16,8 +16,8 @@ def sites(session: Session, /, prefix: str) -> None:
     """List the sites with their domains, releases, sizes and traffic.
 
     A site is a prefix that has a domain or releases. With PREFIX, only the sites at or below it are listed.
-    The size is that of the active release, or else of the pages below the site's prefix. Traffic is the HTTP
-    requests for the site's pages in the last 31 days. Proxies follow, with their upstreams and health.
+    The size is that of the active release, or else of the files below the site's prefix. Traffic is the HTTP
+    requests for the site's files in the last 31 days. Proxies follow, with their upstreams and health.
     """
     with session.client() as client:
         listing = client.sites(prefix)

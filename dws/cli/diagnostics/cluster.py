@@ -184,7 +184,7 @@ def _bulk_text(findings: Iterable[Finding]) -> Iterator[str]:
 
 def _contents_text(status: ClusterStatus) -> list[str]:
     """Return the lines for the pages, the kept versions, and the copies of both."""
-    pages = f"pages     {output.pages_text(status.pages)}, {output.bytes_text(status.bytes_visible)}"
+    pages = f"stored    {output.pages_text(status.pages)}, {output.bytes_text(status.bytes_visible)}"
     count_text = "{:,}".format if status.kept_versions else output.pages_text
     copies = ", ".join(
         f"{count_text(count)} with {label} {'copy' if label == '1' else 'copies'}"
@@ -194,7 +194,7 @@ def _contents_text(status: ClusterStatus) -> list[str]:
     if not status.kept_versions:
         return [f"{pages}: {copies}" if copies else pages, _files_line(status)]
     kept = f"{output.counted(status.kept_versions, 'kept version')}, {output.bytes_text(status.kept_bytes)}"
-    copies = f"copies    of pages and kept versions: {copies}"
+    copies = f"copies    of files and kept versions: {copies}"
     return [pages, _files_line(status), f"history   {kept}", copies]
 
 
@@ -261,7 +261,7 @@ def _repair_text(status: ClusterStatus) -> str:
         )
         if repair.moving or repair.bytes_s:
             parts.append(f"{repair.moving:,} in flight")
-            parts.append(f"{repair.pages_s:,.0f} pages/s, {output.bytes_text(repair.bytes_s)}/s")
+            parts.append(f"{repair.pages_s:,.0f} files/s, {output.bytes_text(repair.bytes_s)}/s")
         if repair.left_s >= 0:
             parts.append(f"{output.duration_text(repair.left_s)} left")
         if repair.text:
@@ -297,7 +297,7 @@ def _hot_text(status: ClusterStatus) -> Iterator[str]:
         visits = output.counted(page.visits, "visit")
         yield f"{output.printable(page.name)}: {visits} per period, {page.copies} of {page.wanted} copies"
     if len(status.hot) > _HOT_LISTED:
-        yield f"and {output.counted(len(status.hot) - _HOT_LISTED, 'more page')}"
+        yield f"and {output.counted(len(status.hot) - _HOT_LISTED, 'more file')}"
 
 
 def rebalance_text(status: RebalanceStatus) -> str:
@@ -306,7 +306,7 @@ def rebalance_text(status: RebalanceStatus) -> str:
         return ""
     parts = [f"{output.pages_text(status.copied)}, {output.bytes_text(status.copied_bytes)} copied"]
     if status.running and status.pages_s:
-        parts.append(f"{status.pages_s:,.0f} pages/s")
+        parts.append(f"{status.pages_s:,.0f} files/s")
     parts.append(f"uneven by {status.uneven:.0%}")
     if status.text:
         parts.append(status.text if status.running else f"ended: {status.text}")
@@ -316,17 +316,17 @@ def rebalance_text(status: RebalanceStatus) -> str:
 def _note(server: ServerStatus) -> str:
     notes = [server.note] if server.note else []
     if server.disk_full:
-        notes.append("disk is full: the server gets no new pages, but still serves its existing ones")
+        notes.append("disk is full: the server gets no new files, but still serves its existing ones")
     if server.draining and server.to_move:
         left = f"{output.pages_text(server.to_move)}, {output.bytes_text(server.to_move_bytes)}"
         notes.append(f"draining: {left} left to move")
     elif is_emptied(server):
         notes.append("drained: " + ("no longer needed" if server.state == DEAD else "safe to stop"))
     elif server.draining:
-        notes.append("draining: the balancer does not know its pages yet")
+        notes.append("draining: the balancer does not know its files yet")
     if server.paused_s:
         left = output.duration_text(server.paused_s)
-        notes.append(f"paused: may be offline for another {left} before its pages are re-replicated")
+        notes.append(f"paused: may be offline for another {left} before its files are re-replicated")
     if server.damaged:
         notes.append(f"{server.damaged:,} damaged records quarantined")
     return "; ".join(notes)
@@ -347,7 +347,7 @@ def _servers(servers: list[ServerStatus]) -> str:
     return _table_with_places(
         [server.place for server in servers],
         (
-            "server", "state", ">pages", ">stored", ">metadata", ">free", ">visits", ">served", ">failed",
+            "server", "state", ">files", ">stored", ">metadata", ">free", ">visits", ">served", ">failed",
             ">waiting", ">rtt", ">load", ">upload", ">cpu", ">beat",
         ),
         (
@@ -539,22 +539,22 @@ Examples:
 @click.option("--header", metavar="'NAME: VALUE'", multiple=True, help="A header of the request. Repeatable.")
 @client_command
 def why(session: Session, /, name: str, method: str, header: tuple[str, ...]) -> None:
-    """Show what answers a URL, or which server serves a page.
+    """Show what answers a URL, or which server serves a file.
 
     For a URL, this lists the guards that a visitor must pass, the action, and where each was set.
 
-    For the name of a page, it shows the choice of a server.
+    For the name of a file, it shows the choice of a server.
     A server's `load` estimates how long a read would take: rtt + (waiting + assigned) × service / workers.
     `rtt` is its round-trip time, `service` its time per request, and `workers` the requests that it handles
     at once. `waiting` estimates the requests queued at the server, and `assigned` the unfinished requests
     that the balancer has sent there since the server's last report.
 
-    The least-load policy picks the server with the lowest load among the live servers that store the page.
+    The least-load policy picks the server with the lowest load among the live servers that store the file.
     Round-trip times under 10 ms count as equal, so the chosen server may show a slightly higher load than
     another. If several are idle, the policy picks the one that has been idle longest.
 
     With --place, the nearest server is preferred unless it is much busier (see the near_s setting). The
-    `upload load` column does not affect reads: it is a separate score that decides where new pages go.
+    `upload load` column does not affect reads: it is a separate score that decides where new files go.
     """
     if "://" in name or re.match(r"[^/]+\.[^/]", name):
         # Imported late, because no other command needs the gateway's code.

@@ -163,7 +163,7 @@ Examples:
   dws trace get /index.html
   dws trace get /video.mp4                 a chunked transfer; the middle is omitted
   dws trace get /video.mp4 --all | less -S
-  dws trace get /a.css /b.css /c.css       one lookup, and several pages per request
+  dws trace get /a.css /b.css /c.css       one lookup, and several files per request
   dws trace get --json /index.html | jq '{event, to, message, took_s}'
 
 \b
@@ -175,7 +175,7 @@ reply is read from the socket. docs/guides/python.md explains the output.
 @_all_option
 @client_command
 def get(session: Session, /, names: tuple[str, ...], show_all: bool) -> None:
-    """Download pages like `dws get`, discard them, and show every message.
+    """Download files like `dws get`, discard them, and show every message.
 
     Retries, timeouts and failovers to another server are shown as they happen. The exit code is the same as
     for `dws get`.
@@ -203,13 +203,13 @@ Examples:
 """
 )
 @click.argument("file", metavar="FILE", type=PATH_TEXT)
-@click.option("--to", default="/", metavar="PREFIX", help="Prefix to store the page under.  [default: /]")
+@click.option("--to", default="/", metavar="PREFIX", help="Prefix to store the file under.  [default: /]")
 @_all_option
 @client_command
 def put(session: Session, /, file: str, to: str, show_all: bool) -> None:
     """Upload a file like `dws put`, and show every message.
 
-    The page is really stored, with the cluster's default number of copies.
+    The file is really stored, with the cluster's default number of copies.
     """
     from dws.sdk.inputs.file_scan import scan
 

@@ -32,7 +32,7 @@ _LEGEND: Final = (
     (
         "job",
         "patterns/jobs.py",
-        "jobs: the balancer makes a backup server copy the pages; its next reply reports the job",
+        "jobs: the balancer makes a backup server copy the files; its next reply reports the job",
     ),
     (
         "liveness",
@@ -47,7 +47,7 @@ HEADINGS: Final = f"{'ms':>9}  {'sockets':<25} {'request':<16} {'frames':<18} {'
 def row(step: TraceStep, names: Mapping[int, str]) -> str:
     """Format the row for one message or timeout."""
     if step.kind == JOB:
-        text = f"the balancer has told {step.peer} to fetch the pages from {step.content['source']}"
+        text = f"the balancer has told {step.peer} to fetch the files from {step.content['source']}"
         return _line(step.at_s, f"PUSH → PULL {step.peer}", step.message, "-", JOB, text)
     arrow = _ARROWS.get(step.kind, "←")
     sockets = f"DEALER {arrow} ROUTER {output.printable(step.peer)}"
@@ -168,7 +168,7 @@ def _describe_put(message: Any, names: Mapping[int, str]) -> str:
             first = message.parts[0] if message.parts else messages.StagePart(0, 0, 0)
             size_bytes = sum(part.length for part in message.parts)
             many = (
-                f", {len(message.parts)} pages" if len(message.parts) > 1 else f" at {_offset(first.offset)}"
+                f", {len(message.parts)} files" if len(message.parts) > 1 else f" at {_offset(first.offset)}"
             )
             return f"{output.bytes_text(size_bytes)}{many}"
         case messages.Staged():
@@ -203,7 +203,7 @@ def _located(message: messages.Located, names: Mapping[int, str]) -> str:
         on = f"on {_servers(holders, names)}" if holders else "on no live server"
         text = f"version {format_version(version)}, {output.bytes_text(size)}, {on}"
     else:
-        text = "there is no such page"
+        text = "there is no such file"
     for later in message.later[:1]:
         last = f", last on {later.last}" if later.last else ""
         text += f"; try again in {later.retry_s:g} s" if later.retry_s else last

@@ -62,21 +62,21 @@ Examples:
   dws get /docs/intro.html              write intro.html
   dws get /index.html -o -              print it
   dws get /a.css /b.css -o styles/      write styles/a.css, styles/b.css
-  dws get -r / -o site                  download all pages into site/
-  dws get -r /docs -o manual            download the pages under /docs/ into manual/
-  dws get -r / -o site --skip-unfit     skip the page /a if /a/b also exists
-  dws get /shop/prices.csv --at 2h      download the page as it was two hours ago
+  dws get -r / -o site                  download all files into site/
+  dws get -r /docs -o manual            download the files under /docs/ into manual/
+  dws get -r / -o site --skip-unfit     skip the file /a if /a/b also exists
+  dws get /shop/prices.csv --at 2h      download the file as it was two hours ago
   dws get /shop/prices.csv --version 3.17
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@click.option("-r", "--recursive", is_flag=True, help="Download all pages under each NAME into a directory.")
+@click.option("-r", "--recursive", is_flag=True, help="Download all files under each NAME into a directory.")
 @click.option(
     "-o", "--output", "to", metavar="PATH", type=PATH_TEXT, help="Target file or directory, or - for stdout."
 )
-@click.option("--skip-unfit", is_flag=True, help="Skip pages that cannot be saved as files, with a warning.")
+@click.option("--skip-unfit", is_flag=True, help="Skip files that cannot be saved locally, with a warning.")
 @click.option("--at", metavar="TIME", type=times.moment, help=f"Get an earlier time, {times.EXAMPLES}.")
-@click.option("--version", metavar="V", callback=times.version, help="Get this version of one page.")
+@click.option("--version", metavar="V", callback=times.version, help="Get this version of one file.")
 @prompts.yes_option
 @client_options
 @pass_session
@@ -84,17 +84,17 @@ def get(
     session: Session, /, names: tuple[str, ...], recursive: bool, to: str | None, skip_unfit: bool,
     at: float | None, version: str, yes: bool,
 ) -> int:  # fmt: skip
-    """Download pages to files or to standard output.
+    """Download files, or print them to standard output.
 
-    Each page is read from the least loaded server that stores it. By default, the file is named after the
-    last segment of the page name. An existing file is replaced after the download is complete and its
-    checksum is verified. As with cp, it keeps its permissions, and a link is followed. If a page is lost or
+    Each file is read from the least loaded server that stores it. By default, the local file is named after
+    the last segment of NAME. An existing local file is replaced after the download is complete and its
+    checksum is verified. As with cp, it keeps its permissions, and a link is followed. If a file is lost or
     damaged, the others are still downloaded, and then the command fails.
 
-    With -r, the contents of each folder go directly into the target directory, and files get the modification
-    time of their pages. Links inside that directory are never followed.
+    With -r, the contents of each folder go directly into the target directory, and each file keeps its
+    modification time. Links inside that directory are never followed.
 
-    If some pages cannot be saved as files, they are listed and nothing is written. This happens if a name is
+    If some files cannot be saved locally, they are listed and nothing is written. This happens if a name is
     too long or not allowed on this system, if the file system takes /a and /A for one file, or if both /a and
     /a/b exist, so that `a` would be both a file and a directory. Use --skip-unfit to download the others.
 
@@ -108,7 +108,7 @@ def get(
     if recursive and to == "-":
         raise click.UsageError("-r cannot write to standard output; pass a directory to -o")
     if version and (recursive or at is not None or len(set(names)) > 1):
-        raise click.UsageError("--version requires exactly one page, and cannot be combined with -r or --at")
+        raise click.UsageError("--version requires exactly one file, and cannot be combined with -r or --at")
     if at is not None:
         trees.reject_tenancy_history(names)
     _check_target(names, recursive, to)
@@ -119,7 +119,7 @@ def get(
             return _to_stdout(session, client, [(name, versions[name]) for name in names])
         if to is None and len(names) > 1 and not is_past and _is_local_target(client, names[-1]):
             raise exits.ExplainedNotFound(_last_name_advice(names[-1]))
-        with ProgressBar("find the pages") as bar:
+        with ProgressBar("find the files") as bar:
             if len(versions) == 1 and to and not to.endswith(("/", os.sep)) and not Path(to).is_dir():
                 [(name, number)] = versions.items()
                 plan = _Plan(Path(), [PageFile(name, -1, to, version=number)], set())
@@ -161,7 +161,7 @@ def _is_local_target(client: "Client", name: str) -> bool:
 
 
 def _last_name_advice(name: str) -> str:
-    return output.printable(f"{name} is not a page; write `-o {shell_word(name)}` for a local target")
+    return output.printable(f"{name} is not a stored file; write `-o {shell_word(name)}` for a local target")
 
 
 def _read_only_hazards(plan: _Plan) -> list[Hazard]:
@@ -182,7 +182,7 @@ def _version_of(client: "Client", name: str, at: float | None, version: str) -> 
 def _check_target(names: Sequence[str], recursive: bool, to: str | None) -> None:
     if to is not None and to != "-" and Path(to).exists() and not Path(to).is_dir():
         if recursive or len(set(names)) > 1:
-            what = "-r" if recursive else f"downloading {len(set(names)):,} pages"
+            what = "-r" if recursive else f"downloading {len(set(names)):,} files"
             raise click.UsageError(f"-o {to} is a file, but {what} requires a new or existing directory")
 
 
@@ -247,7 +247,7 @@ def _write_all(
         bar.advance(len(group), sum(max(0, page.size) for page in group))
     if failures:
         output.report_missing(missing)
-        summary = f"wrote {written.count:,} of {count:,} pages"
+        summary = f"wrote {written.count:,} of {count:,} files"
         raise next(iter(failures))(f"{summary}; {failures.total():,} could not be read")
     return missing
 
@@ -321,6 +321,6 @@ class TerminalWarner:
 
     def write(self, data: bytes | bytearray | memoryview, /) -> int:
         if self._first and b"\0" in bytes(data[: 4 * KIB]):
-            output.warn("this page is binary and may garble the terminal; use -o FILE to save it to a file")
+            output.warn("this file is binary and may garble the terminal; use -o FILE to save it")
         self._first = False
         return self._terminal.write(data)

@@ -59,7 +59,7 @@ class Difference:
         if not self.surplus:
             return True
         stored, removed = (output.pages_text(len(each)) for each in (self.plan, self.surplus))
-        output.say(output.printable(f"these pages have no local file: {names_text(self.surplus_names)}"))
+        output.say(output.printable(f"these files have no local copy: {names_text(self.surplus_names)}"))
         question = f"store {stored}, and remove {removed} below {self.prefix}?"
         return prompts.confirm(question, "nothing was stored or removed")
 

@@ -43,7 +43,7 @@ Examples:
 def mv(
     session: Session, /, source: str, target: str, dry_run: bool, allow_secret: tuple[str, ...], **flags: bool
 ) -> None:
-    """Rename or move a page or a folder.
+    """Rename or move a file or a folder.
 
     TARGET is the new name. If only TARGET ends with a slash, SOURCE moves into that folder. The content stays
     on the web servers, and no file is ever replaced.
@@ -53,7 +53,7 @@ def mv(
         raise click.UsageError(output.printable(f"mv takes one source; run it for each, as in `{example}`"))
     if source.startswith("/") and target.strip(".") and "/" not in target:
         meant = join(dirname(source.rstrip("/")), target)
-        raise BadName(output.printable(f"page name {target!r}: must start with '/'; did you mean {meant}?"))
+        raise BadName(output.printable(f"file name {target!r}: must start with '/'; did you mean {meant}?"))
     if "\r" not in source:
         trees.check_typed_target(target)
     for name in (source, target):
@@ -84,7 +84,7 @@ def _full_names(client: Client, source: str, target: str) -> tuple[str, str]:
 
 def _plan(session: Session, client: Client, move: Move) -> Plan:
     try:
-        with ProgressBar("check the pages") as bar:
+        with ProgressBar("check the files") as bar:
             return client.internal.run(plan_move, move, on_file=lambda *_: bar.advance())
     except NeedsOption as error:
         advice = f"to move it anyway, pass {error.option.flag}"

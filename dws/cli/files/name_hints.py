@@ -39,14 +39,14 @@ def report_missing(session: Session, client: "Client", names: Sequence[str]) -> 
     """Print an error for each name that is not a page, and return the exit code."""
     for name in names[:_LOOKUPS_MAX]:
         text = advice(session, client, name, may_be_folder=True)
-        subject = "" if text.startswith(f"{name} ") else f"{name}: there is no such page; "
+        subject = "" if text.startswith(f"{name} ") else f"{name}: there is no such file; "
         output.say(output.printable(f"dws: error: {subject}{text}"))
     output.report_missing(names[_LOOKUPS_MAX:])
     return exits.NOT_FOUND if names else exits.OK
 
 
 def nothing_found(session: Session, client: "Client", prefixes: Sequence[str]) -> NotFound:
-    text = f"no pages found under {', '.join(prefixes)}; {advice(session, client, prefixes[0])}"
+    text = f"no files found under {', '.join(prefixes)}; {advice(session, client, prefixes[0])}"
     return exits.ExplainedNotFound(output.printable(text))
 
 

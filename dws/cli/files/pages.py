@@ -79,10 +79,10 @@ def _page_named(client: "Client", name: str, at: float | None) -> "Iterator[Reco
 @click.command(
     epilog="""\b
 Examples:
-  dws ls                     list all pages
-  dws ls /docs               list /docs and the pages under /docs/
+  dws ls                     list all files
+  dws ls /docs               list /docs and the files under /docs/
   dws ls -l /docs            include size, modification time and version
-  dws ls /docs --at 2h       list the pages of two hours ago
+  dws ls /docs --at 2h       list the files of two hours ago
   dws ls --json | jq '.[].name'
 """
 )
@@ -91,7 +91,7 @@ Examples:
 @click.option("--at", metavar="TIME", type=times.moment, help=f"List an earlier time, {times.EXAMPLES}.")
 @client_command
 def ls(session: Session, /, prefix: str, long: bool, at: float | None) -> None:
-    """List pages, sorted by name.
+    """List files, sorted by name.
 
     Internal records are listed only if PREFIX names their folder, such as /_dws/config or /_dws/s3.
     """
@@ -135,12 +135,12 @@ Examples:
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@click.option("-r", "--recursive", is_flag=True, help="Show all pages under each NAME.")
+@click.option("-r", "--recursive", is_flag=True, help="Show all files under each NAME.")
 @client_command
 def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
-    """Show the metadata of pages and the servers that store them.
+    """Show the metadata of files and the servers that store them.
 
-    `copies` counts only copies on live servers. If a page does not exist, the others are still shown and the
+    `copies` counts only copies on live servers. If a file does not exist, the others are still shown and the
     exit code is 3.
     """
     from dws.cli import released
@@ -226,12 +226,12 @@ def _stat_text(page: "PageStat") -> str:
     epilog="""\b
 Examples:
   dws rm /old.html
-  dws rm -r /docs            remove /docs and the pages under /docs/, after confirmation
-  dws rm -r --yes /          remove all pages
+  dws rm -r /docs            remove /docs and the files under /docs/, after confirmation
+  dws rm -r --yes /          remove all files
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@click.option("-r", "--recursive", is_flag=True, help="Remove all pages under each NAME.")
+@click.option("-r", "--recursive", is_flag=True, help="Remove all files under each NAME.")
 @click.option("--releases", "with_releases", is_flag=True, help="With -r, also remove deployed releases.")
 @prompts.allow_public_option
 @prompts.allow_unseen_option
@@ -241,9 +241,9 @@ def rm(
     session: Session, /, names: tuple[str, ...], recursive: bool, with_releases: bool, allow_public: bool,
     allow_unseen: bool, yes: bool,
 ) -> int:  # fmt: skip
-    """Remove pages.
+    """Remove files.
 
-    Up to 1,000 pages are removed atomically. If a page does not exist, it is reported, the others are still
+    Up to 1,000 files are removed atomically. If a file does not exist, it is reported, the others are still
     removed, and the exit code is 3. Releases created by `dws deploy` are kept unless you pass --releases.
     Buckets, access keys, domains and the audit log are always kept.
 
@@ -274,7 +274,7 @@ def rm(
     with session.client() as client:
         earlier = client.internal.run(earlier_run, change)
         if recursive:
-            with ProgressBar("find the pages") as bar:
+            with ProgressBar("find the files") as bar:
                 within = _all_within(
                     session, client, names, DATA if with_releases else OBJECTS, must_exist=not earlier
                 )

@@ -108,7 +108,7 @@ def prepare_note(
         lines.append(f"there is no history, and so no undo, for {output.folders_text(lost)}")
     # Only these guards can protect the pages of another top-level folder.
     if guards := ", ".join(it for it in names if guarded_prefix(it) == "/" and folder_of(it) not in kept):
-        lines.append(f"the undo cannot bring back {guards}; if that protected the pages, replace it first")
+        lines.append(f"the undo cannot bring back {guards}; if that protected the files, replace it first")
     if any(policy.object_lock is not None for policy in kept.values()):
         lines.append("the bucket has Object Lock: locked versions stay stored until their locks end")
     return UndoNote(commands, keep_s, lines)

@@ -63,26 +63,26 @@ Examples:
   dws put a.css --to /static/            store /static/a.css
   dws put new.csv --as /shop/prices.csv  store a file under another name
   dws put css img --with-folders         store /css/… and /img/…, as `cp -r` would
-  dws put site --to /docs --dry-run      show the page name that each file would get
-  dws put site --to /docs --delete       also remove pages under /docs/ that have no local file
+  dws put site --to /docs --dry-run      show the name that each file would get
+  dws put site --to /docs --delete       also remove the files under /docs/ that site/ lacks
   dws put site --exclude '*.psd' --exclude /drafts
-  dws put site --to /preview --keep 30d  expire the pages in 30 days, unless they are put again
+  dws put site --to /preview --keep 30d  expire the files in 30 days, unless they are put again
   date | dws put - --to /now.txt         store standard input
-  dws put index.html --if-version 3.17   store only if the page is still at version 3.17
+  dws put index.html --if-version 3.17   store only if the file is still at version 3.17
 """,
 )
 @click.argument("paths", metavar="PATH...", type=PATH_TEXT, nargs=-1, required=True)
 @click.option(
     "--to", metavar="PREFIX", type=windows.page_prefix,
-    help="Target folder, or the page name if PATH is -.  [default: /]",
+    help="Target folder, or the file name if PATH is -.  [default: /]",
 )  # fmt: skip
-@click.option("--as", "name", metavar="NAME", type=windows.page_prefix, help="Page name for a single file.")
+@click.option("--as", "name", metavar="NAME", type=windows.page_prefix, help="Full name of a single file.")
 @click.option("--with-folders", is_flag=True, help="Store each directory under its own name.")
 # Directories are always uploaded recursively, but people type the flag of `cp`.
 @click.option("-r", "-R", "--recursive", is_flag=True, hidden=True, expose_value=False)
 @tree_options
 @click.option("--include-hidden", is_flag=True, help="Store hidden files even where visitors can read them.")
-@click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")
+@click.option("--delete", is_flag=True, help="Remove files under PREFIX that PATH lacks (prompts).")
 @prompts.yes_option
 @prompts.allow_public_option
 @prompts.allow_losses_option
@@ -94,10 +94,10 @@ Examples:
     "keep_s",
     metavar="TIME",
     type=times.page_lifetime,
-    help="Remove the pages after this time, such as 12h or 30d.  [default: never]",
+    help="Remove the files after this time, such as 12h or 30d.  [default: never]",
 )
-@click.option("--if-absent", is_flag=True, help="Store only if none of the pages exists.")
-@click.option("--if-version", metavar="V", help="Store only if the page is at version V (single page only).")
+@click.option("--if-absent", is_flag=True, help="Store only if none of the files exists.")
+@click.option("--if-version", metavar="V", help="Store only if the file is at version V (single file only).")
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 @client_command
 def put(
@@ -106,18 +106,18 @@ def put(
     keep_s: float | None, no_hidden: bool, include_hidden: bool, name: str | None, with_folders: bool,
     allow_secret: tuple[str, ...], **accepted: bool,
 ) -> int:  # fmt: skip
-    """Upload files and directories as pages.
+    """Upload files and directories.
 
     A file is stored under the prefix with its own name. A directory's contents are stored under the prefix,
-    as with `cp -r dir/. prefix`. Existing pages are replaced, and the output names them.
+    as with `cp -r dir/. prefix`. Existing files are replaced, and the output names them.
 
-    For a single file, a PREFIX without a final slash is the page name if it ends with the file's name and
+    For a single file, a PREFIX without a final slash is its full name if it ends with the local name and
     suffix, such as prices.csv, or if it names a stored file with the same suffix.
 
-    Pages are spread over the web servers in atomic batches of up to 1,000 pages and 64 MiB. When the command
-    returns, each page is on two servers by default. Unchanged pages are not uploaded again.
+    Files are spread over the web servers in atomic batches of up to 1,000 files and 64 MiB. When the command
+    returns, each file is on two servers by default. Unchanged files are not uploaded again.
 
-    If there are invalid page names, or symbolic links without --follow-links, they are listed and nothing is
+    If there are invalid file names, or symbolic links without --follow-links, they are listed and nothing is
     uploaded.
 
     --exclude uses .gitignore syntax: '*.bak' matches at any depth, /drafts only at the top level, and build/
@@ -128,14 +128,14 @@ def put(
     a secret, such as a private key or a database, or end a password, or if a deployed site would hide it. A
     private target takes every file.
 
-    Every put resets the expiry of its pages, including unchanged ones. Without --keep, they never expire.
+    Every put resets the expiry of its files, including unchanged ones. Without --keep, they never expire.
 
-    --delete removes pages after all files are stored, in atomic batches of up to 1,000. It keeps pages that
-    match --exclude or --no-hidden, and the page named PREFIX itself. With --dry-run, it lists the pages that
-    would be stored, left unchanged and removed.
+    --delete removes files after the upload is complete, in atomic batches of up to 1,000. It keeps files
+    that match --exclude or --no-hidden, and the file named PREFIX itself. With --dry-run, it lists the files
+    that would be stored, left unchanged and removed.
 
     _headers files, which can set Basic-Auth passwords, are stored first and removed last. If the upload takes
-    a password off some pages, those are replaced or removed first, so their old content is never public.
+    a password off some files, those are replaced or removed first, so their old content is never public.
     """
     # Imported late, so that `--help` does not load zmq.
     from dws.bulk.review import FileChange
@@ -161,7 +161,7 @@ def put(
     target = put_target.Connection(session, dry_run=dry_run)
     if "-" in paths:
         if len(paths) > 1:
-            raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
+            raise click.UsageError("- (standard input) must be the only source; set the file name with --to")
         consent = Consent.of(allow_secret, **accepted).within(posixpath.dirname(to))
         _put_stdin(session, target, to, condition, options, consent)
         return exits.OK
@@ -181,7 +181,7 @@ def put(
     for page in plan:
         check_changeable(page.name)
     if if_version and len(plan) != 1:
-        raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
+        raise click.UsageError(f"--if-version requires exactly one file, got {len(plan):,}")
     patterns = IgnorePatterns(exclude, Path(paths[0]), use)
     configs = [] if patterns.names(NETLIFY_TOML) else _configs_above(paths, to, plan, with_folders)
     change = mirror.compare(session, plan, paths[0], to, exclude, use) if delete else None
@@ -370,7 +370,7 @@ def _put_stdin(
     from dws.sdk.client import page_calls
 
     if name.endswith("/"):
-        raise click.UsageError("- (standard input) requires a full page name: --to /name")
+        raise click.UsageError("- (standard input) requires a full file name: --to /name")
     check_name(name)
     check_changeable(name)
     if target.dry_run:
@@ -445,6 +445,6 @@ def _show_replacements(session: Session, plan: Sequence[PlannedFile]) -> None:
         with session.client(timeout_s=session.timeout_s or put_target.LOOKUP_TIMEOUT_S) as client:
             pages = zip(plan, client.stat([file.name for file in plan]), strict=True)
     except DwsError as error:
-        return output.warn(f"could not check which pages would be replaced: {error}")
+        return output.warn(f"could not check which files would be replaced: {error}")
     changed = [it.name for it, page in pages if page and not mirror.is_same(page.record, it.path, it.size)]
     mirror.say_replaced(changed)

@@ -22,7 +22,7 @@ def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: boo
     if asks:
         prompts.require_terminal("bucket rm -r")
     with session.client() as client:
-        with ProgressBar("find the pages"):
+        with ProgressBar("find the files"):
             plan = client.internal.run(survey, target)
         prompts.preview(session, _plan_lines(plan), asks=asks)
         if asks and not prompts.confirm(f"remove the bucket {target.bucket} with all of this?"):

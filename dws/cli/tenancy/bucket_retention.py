@@ -70,7 +70,7 @@ retention_options = stacked(
     ),
     click.option(
         "--expire", "expire_s", metavar="AGE", type=_age,
-        help="Lifecycle: remove pages this long after they were stored, such as 90d, or `off`.",
+        help="Lifecycle: remove files this long after they were stored, such as 90d, or `off`.",
     ),
     click.option(
         "--expire-noncurrent", "noncurrent_s", metavar="AGE", type=_age,
@@ -185,7 +185,7 @@ def check_prefix_matches(client: "Client", flags: RetentionFlags, name: str) -> 
     start = folder + flags.prefix.removeprefix(folder)
     if client.listing(start, limit=1).records:
         return
-    problem = f"no page name starts with {start!r}"
+    problem = f"no file name starts with {start!r}"
     if start != flags.prefix and (flags.prefix.startswith(f"{name}/") or _MISTYPED.search(flags.prefix)):
         raise BadRequest(
             f"{problem}: --prefix is literal text that follows {folder}, such as logs/; if you do mean these"
@@ -243,7 +243,7 @@ def _lasting_effects(flags: RetentionFlags, info: "BucketInfo") -> Iterator[str]
         period = _retention_text(flags.retention)
         yield f"compliance mode cannot be overridden: not even an admin can delete a new version for {period}"
     if flags.expire_s:
-        yield f"existing pages expire too, as soon as they are {period_text(flags.expire_s)} old"
+        yield f"existing files expire too, as soon as they are {period_text(flags.expire_s)} old"
 
 
 def _retention_text(lock: LockSettings) -> str:
@@ -293,12 +293,12 @@ def _actions(rule: LifecycleRule) -> list[str]:
     spared = f" except the newest {rule.keep_noncurrent:,}" if rule.keep_noncurrent else ""
     noncurrent = f"expire noncurrent versions{spared}"
     ages = (
-        ("expire pages", rule.expire_s), (noncurrent, rule.noncurrent_s),
+        ("expire files", rule.expire_s), (noncurrent, rule.noncurrent_s),
         ("abort incomplete uploads", rule.abort_s),
     )  # fmt: skip
     actions = [f"{action} after {period_text(age_s)}" for action, age_s in ages if age_s]
     if rule.keep_noncurrent and not rule.noncurrent_s:
         actions.append(noncurrent)
     if rule.expire_at:
-        actions.append(f"expire all pages from {moment_text(rule.expire_at)}")
+        actions.append(f"expire all files from {moment_text(rule.expire_at)}")
     return actions + ["remove expired delete markers"] * rule.expire_markers

@@ -116,7 +116,7 @@ def create(
         )  # fmt: skip
         _print_settings(session, client, made.name, shows_site=is_site is not None)
         if removed_at > made.name_reused_at:
-            output.warn("this is the removed bucket again, with its history: an undo brought its pages back")
+            output.warn("this is the removed bucket again, with its history: an undo brought its files back")
         elif made.name_reused_at:
             output.say(
                 "it gets neither the history nor the keys of the removed bucket of this name;"
@@ -344,7 +344,7 @@ def confirm(session: Session, /, name: str) -> None:
 def reopen(session: Session, /, name: str, yes: bool) -> int:
     """Bring back a removed bucket, with its history and its keys.
 
-    `dws undo` or `dws restore` then brings back its pages. If a new bucket has taken the name, the two become
+    `dws undo` or `dws restore` then brings back its files. If a new bucket has taken the name, the two become
     one, so the command asks first. Running it once more adds all earlier buckets of this name.
     """
     name = checked_bucket(name)
@@ -358,7 +358,7 @@ def reopen(session: Session, /, name: str, yes: bool) -> int:
         _print_settings(session, client, name, shows_site=False)
         if holders := _keys_granted(client, reopened):
             output.say(f"these access keys have access to it: {holders}")
-        output.say("to bring back its pages, use `dws undo` or `dws restore`")
+        output.say("to bring back its files, use `dws undo` or `dws restore`")
     return exits.OK
 
 

@@ -53,7 +53,7 @@ Examples:
 """
 )
 @click.argument("host")
-@click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve the pages under PREFIX.")
+@click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve the files under PREFIX.")
 @click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
 @click.option("--previews", is_flag=True, help="Give each preview its own name under the wildcard HOST.")
 @_alias_option
@@ -90,7 +90,7 @@ def add(
         running = client.status().apps if added.prefix else ()
         apps = sorted({it.prefix for it in running if it.prefix.startswith(added.prefix)})
         if added.prefix and not client.internal.run(covers_anything, client.internal.config(), added.prefix):
-            output.warn(f"there are no pages under {output.printable(added.prefix)} yet")
+            output.warn(f"there are no files under {output.printable(added.prefix)} yet")
         for app in apps:
             output.say(output.printable(f"it also publishes the app at {app}"))
 
@@ -180,7 +180,7 @@ def set_(
 @client_options
 @pass_session
 def rm(session: Session, /, host: str, allow_public: bool) -> None:
-    """Remove a domain with its rules, aliases and proxies. Its pages stay."""
+    """Remove a domain with its rules, aliases and proxies. Its files stay."""
     with session.client() as client:
         proxies = _proxies(client)
         removed = prompts.asking(client.remove_domain)(host, allow_public=allow_public)

@@ -49,8 +49,8 @@ With curl, keeping the token out of the process list:
   curl -H @site.header -T page.html http://127.0.0.1:8080/site/page.html
 """
 )
-@_prefix_option("--write", "Allow writing, removing and reading pages under PREFIX")
-@_prefix_option("--read", "Allow reading private pages under PREFIX")
+@_prefix_option("--write", "Allow writing, removing and reading files under PREFIX")
+@_prefix_option("--read", "Allow reading private files under PREFIX")
 @_prefix_option("--deploy", "Allow deploying, releasing and rolling back sites at or under PREFIX")
 @_prefix_option("--s3", "Create an S3 access key that can read and write this bucket (/ for all buckets)")
 @_prefix_option("--s3-read", "Like --s3, but read-only")

@@ -58,8 +58,8 @@ def purge_versions(
             released.note_deployed_file(client, name + "index.html" * name.endswith("/"))
         if not (result.purged or result.locked or remaining):
             if not erase:
-                raise NotFound(f"{name} has no pages and no kept versions")
-            output.warn(output.printable(f"{name} has no pages and no kept versions left"))
+                raise NotFound(f"{name} has no files and no kept versions")
+            output.warn(output.printable(f"{name} has no files and no kept versions left"))
         prompts.preview(session, _preview(result.purged), asks=asks)
         if result.purged and asks:
             if not prompts.confirm(f"delete {_amount(result.purged)} for good? This cannot be undone"):
@@ -119,7 +119,7 @@ def _remaining_text(client: "Client", name: str) -> str:
         current = format_version(page.record.version)
         return f"the current version of {name}, {current}, remains; to purge it too, first run `dws rm`"
     folder = name.removesuffix("/") + "/"
-    return f"the current pages below {folder} remain" if client.listing(folder, limit=1).records else ""
+    return f"the current files below {folder} remain" if client.listing(folder, limit=1).records else ""
 
 
 def _report(session: Session, result: PurgeReport, dry_run: bool) -> None:
@@ -185,9 +185,9 @@ class _Series(Struct, array_like=True):
 @click.command(
     epilog="""\b
 Examples:
-  dws history /shop/prices.csv                     list the versions and removals of a page
+  dws history /shop/prices.csv                     list the versions and removals of a file
   dws history /shop/ --summary                     find out when a mass removal began
-  dws history /shop/.env --purge                   delete the kept versions of a page for good
+  dws history /shop/.env --purge                   delete the kept versions of a file for good
   dws history /shop/.env --purge --version 3.17    delete only one of them
   dws history /shop/.env --purge --erase           also remove their bytes from the disks
 """
@@ -209,7 +209,7 @@ def history(
     session: Session, /, name: str, limit: int | None, summary: bool, purge: bool, version: str,
     bypass_governance: bool, erase: bool, yes: bool, dry_run: bool,
 ) -> int:  # fmt: skip
-    """List the versions and removals of a page or folder, or purge them.
+    """List the versions and removals of a file or folder, or purge them.
 
     The newest change comes first. Pass a line's time to --at or --to for the state just after that change, or
     'before TIME' for the state just before it. A deploy appears as a put of _dws-releases/state.
@@ -272,7 +272,7 @@ def _newest_first(session: Session, name: str, count: int, *, with_details: bool
         last = format_version(policy.inherited_version)
         output.say(f"dws: the versions up to {last} belong to a removed bucket of this name")
     if not oldest_version:
-        raise NotFound(f"{name} has no pages and no kept versions")
+        raise NotFound(f"{name} has no files and no kept versions")
     return changes
 
 

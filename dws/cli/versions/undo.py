@@ -45,7 +45,7 @@ Examples:
 )
 @click.argument("prefix")
 @click.option("--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}.")
-@click.option("--version", metavar="V", callback=times.version, help="The version of one page to go back to.")
+@click.option("--version", metavar="V", callback=times.version, help="The version of one file to go back to.")
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @prompts.allow_unseen_option
@@ -56,22 +56,22 @@ def undo(
     session: Session, /, prefix: str, to: float | None, version: str, allow_public: bool, allow_unseen: bool,
     allow_secret: tuple[str, ...], yes: bool, dry_run: bool,
 ) -> int:  # fmt: skip
-    """Bring a page or folder back to an earlier time.
+    """Bring a file or folder back to an earlier time.
 
-    Pages that were removed or replaced since then come back, and pages that were added are removed. A site
+    Files that were removed or replaced since then come back, and files that were added are removed. A site
     gets its releases back too. The bucket must keep a history: see `dws bucket set --history`.
 
     It shows the changes and asks first. No content is transferred. The changes are made in atomic batches, so
     an interrupted undo can be resumed, and an undo can itself be undone.
 
-    A page whose old version is gone or has no live copy stays as it is, and the exit code is 1.
+    A file whose old version is gone or has no live copy stays as it is, and the exit code is 1.
 
     Without a zone, TIME is local time. With a time from `dws history`, 'before TIME' undoes that change too.
     """
     if (to is None) == (not version):
         raise click.UsageError("pass either --to TIME, such as --to 10min, or --version V")
     if version and prefix.endswith("/"):
-        raise click.UsageError(f"--version requires one page, but {prefix} is a folder")
+        raise click.UsageError(f"--version requires one file, but {prefix} is a folder")
     trees.check_name_or_prefix(prefix, is_prefix=True)
     trees.reject_tenancy_history([prefix])
     if version or not is_releases_folder(prefix):
@@ -156,7 +156,7 @@ def _apply(
     except BaseException as error:
         if has_begun and shown and shown.changes and not isinstance(error, Busy):
             resume, reverse = (undo_command(session, target, at) for at in (to, shown.started_at))
-            output.say("dws: the undo did not finish, and may have changed some pages")
+            output.say("dws: the undo did not finish, and may have changed some files")
             flags = "".join(f" --{it.replace('_', '-')}" for it in sorted(consent.options - {ALLOW_SECRET}))
             flags += "".join(f" --allow-secret {shell_word(it)}" for it in sorted(consent.secrets))
             output.say(f"to resume it: {output.printable(resume)}{flags}")

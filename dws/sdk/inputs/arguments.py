@@ -75,7 +75,7 @@ def check_pages(pages: Mapping[str, object], *, can_await: bool = False) -> None
 
 def _check_spans(what: str, spans: Sequence[Any]) -> None:
     if not 1 <= len(spans) <= SPANS_MAX:
-        raise OverBound(f"{what}: a page must have 1 to {SPANS_MAX:,} spans, got {len(spans):,}")
+        raise OverBound(f"{what}: a file must have 1 to {SPANS_MAX:,} spans, got {len(spans):,}")
     for span in spans:
         if not isinstance(span, Span):
             raise BadArgument(f"{what}: expected a list of dws.Span, but it contains {_kind(span)}")
@@ -83,23 +83,23 @@ def _check_spans(what: str, spans: Sequence[Any]) -> None:
         if any(type(number) is not int for number in (span.version, span.start, span.end)):
             raise BadArgument(f"{what}: expected integers as version, start and end, not {span}")
         if not (0 < span.version < 1 << 64 and 0 <= span.start <= span.end <= PAGE_MAX_BYTES):
-            raise BadRequest(f"{what}: a span needs a page version and 0 <= start <= end <= size, got {span}")
+            raise BadRequest(f"{what}: a span needs a file version and 0 <= start <= end <= size, got {span}")
     if (size := sum(span.size for span in spans)) > PAGE_MAX_BYTES:
-        raise OverBound(f"{what}: the spans total {size:,} bytes (page size limit: {PAGE_MAX_BYTES:,})")
+        raise OverBound(f"{what}: the spans total {size:,} bytes (file size limit: {PAGE_MAX_BYTES:,})")
 
 
 def check_batch(pages: Mapping[str, object]) -> None:
     if not pages:
-        raise OverBound("a batch must contain at least one page")
+        raise OverBound("a batch must contain at least one file")
     if len(pages) > BATCH_MAX_PAGES:
-        raise OverBound(f"too many pages in one batch: {len(pages):,} (limit: {BATCH_MAX_PAGES:,})")
+        raise OverBound(f"too many files in one batch: {len(pages):,} (limit: {BATCH_MAX_PAGES:,})")
     for name in pages:
         check_name(name)
 
 
 def check_version(version: object) -> None:
     if not (type(version) is int and 0 <= version < 1 << 64):
-        raise BadArgument(f"version: expected a page version, or 0 for the current one, got {version!r}")
+        raise BadArgument(f"version: expected a file version, or 0 for the current one, got {version!r}")
 
 
 def checked_time(what: str, value: object) -> float:
@@ -141,8 +141,8 @@ def check_per_page(names: Container[str], **arguments: Mapping[str, object] | No
         for name in values or ():
             if name not in names:
                 raise ConfigError(
-                    f"{argument}: {name!r} is not a page of this call; "
-                    "each key must be the name of a page that the call stores or removes"
+                    f"{argument}: {name!r} is not a file of this call; "
+                    "each key must be the name of a file that the call stores or removes"
                 )
 
 

@@ -220,13 +220,13 @@ def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
     if not stat.S_ISREG(info.st_mode):
         return "is not a regular file"
     if info.st_size > PAGE_MAX_BYTES:
-        return f"is too large: {info.st_size:,} bytes (page size limit: {PAGE_MAX_BYTES // GIB} GiB)"
+        return f"is too large: {info.st_size:,} bytes (file size limit: {PAGE_MAX_BYTES // GIB} GiB)"
     if not os.access(file, os.R_OK):
         return "is not readable: permission denied"
     if kind_of(name) in SYSTEM:
-        return "invalid page name: it is reserved for the cluster's configuration"
+        return "invalid file name: it is reserved for the cluster's configuration"
     error_text = name_error(name)
-    return f"invalid page name: {error_text}" if error_text else None
+    return f"invalid file name: {error_text}" if error_text else None
 
 
 def _duplicate_errors(files: list[PlannedFile]) -> Iterator[str]:
@@ -235,7 +235,7 @@ def _duplicate_errors(files: list[PlannedFile]) -> Iterator[str]:
     for file in files:
         before = first.setdefault(file.name, file.path)
         if before is not file.path:
-            yield f"{_display(file.path)}: has the same page name ({file.name}) as {_display(before)}"
+            yield f"{_display(file.path)}: has the same stored name ({file.name}) as {_display(before)}"
 
 
 def _display(path: Path) -> str:

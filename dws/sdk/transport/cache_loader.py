@@ -49,4 +49,4 @@ class LoadingSection(Section[Key, Value]):
 
 def _shared(error: BaseException) -> DwsError:
     """Return the error for another reader of a failed load. Each gets a copy, with its own traceback."""
-    return copy(error) if isinstance(error, DwsError) else Unavailable("the page could not be loaded")
+    return copy(error) if isinstance(error, DwsError) else Unavailable("the file could not be loaded")

@@ -28,7 +28,7 @@ REPLICAS_AGE_S: Final = 5.0
 #: The maximum number of Locate requests in flight. Further lookups queue up, so batches grow with the load.
 _IN_FLIGHT_MAX: Final = 2
 _STATUS_AGE_S: Final = 1.0
-_UNEXPECTED: Final = "the balancer sent an unexpected reply to a page lookup"
+_UNEXPECTED: Final = "the balancer sent an unexpected reply to a file lookup"
 
 
 class LocalLookups(Protocol):

@@ -256,7 +256,7 @@ def test_tags_and_expiry_that_change_during_a_move_are_not_lost(shop, change, pa
 ])  # fmt: skip
 def test_mv_distinguishes_a_new_name_from_a_target_folder(shop, source, target, result):
     shop.put({"a/x": b"1"})
-    assert shop.mv(source, target, "--dry-run").stdout.startswith("would move 1 page")
+    assert shop.mv(source, target, "--dry-run").stdout.startswith("would move 1 file")
     assert json.loads(shop.mv(source, target, "--json").stdout)["moved"] == 1
     assert shop.files() == {result: b"1"}
 

@@ -12,7 +12,7 @@ from tests.support.app_processes import app
 
 def test_status_shows_pages_and_servers_as_text_and_json(run: Run) -> None:
     shown = run("status").stdout
-    assert "10 pages, 4.0 KiB: 10 pages with 2 copies" in shown
+    assert "10 files, 4.0 KiB: 10 files with 2 copies" in shown
     assert "web-1   alive" in shown
     told = json.loads(run("status", "--json").stdout)
     assert told["servers"][0]["state"] == "alive"
@@ -24,16 +24,16 @@ def test_status_shows_repair_and_drain_progress() -> None:
     assert "repair" not in status_text(told)
     told.repair = RepairStatus(5, 4096, 2, 10, 999, 2.0, 2048.0, 2.0, 3, 0, 1)
     shown = status_text(told)
-    for part in ("5 pages, 4.0 KiB to copy", "2 in flight", "2.0 KiB/s", "2 s left", "3 pages over-rep"):
+    for part in ("5 files, 4.0 KiB to copy", "2 in flight", "2.0 KiB/s", "2 s left", "3 files over-rep"):
         assert part in shown
     told.repair = RepairStatus(missing=5, text="no server has room")
     assert "waiting: no server has room" in status_text(told)
     told.servers[0].draining, told.servers[0].to_move = True, 7
-    assert "draining: 7 pages, 0 B left to move" in status_text(told)
+    assert "draining: 7 files, 0 B left to move" in status_text(told)
     told.servers[0].to_move = 0
     assert "safe to stop" in status_text(told)
     told.servers[0].state = "joining"
-    assert "safe to stop" not in status_text(told) and "not know its pages yet" in status_text(told)
+    assert "safe to stop" not in status_text(told) and "not know its files yet" in status_text(told)
 
 
 def test_status_shows_files_and_internal_records() -> None:
@@ -49,8 +49,8 @@ def test_status_shows_failure_domains_and_hot_pages() -> None:
     told.separation = SeparationStatus(5, 4096, 1, 10, 2048.0, 2.0)
     told.hot = [HotPage(f"/{number}", 1_000 * number, 10, 3, 4) for number in range(7)]
     for part in (
-        "north/a", "5 pages with copies in too few failure domains, 4.0 KiB to move, 2.0 KiB/s, 2 s left",
-        "/6: 6,000 visits per period, 3 of 4 copies", "and 2 more pages",
+        "north/a", "5 files with copies in too few failure domains, 4.0 KiB to move, 2.0 KiB/s, 2 s left",
+        "/6: 6,000 visits per period, 3 of 4 copies", "and 2 more files",
     ):  # fmt: skip
         assert part in status_text(told)
     told.separation.text = "no server is alive in south/b"

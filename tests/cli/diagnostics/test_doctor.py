@@ -110,7 +110,7 @@ def run(client: FakeClient, *arguments: str) -> Any:
 def test_doctor_exits_0_for_a_healthy_cluster() -> None:
     result = run(FakeClient(status(), status()))
     assert result.exit_code == 0
-    assert result.stdout == "healthy: 3 web servers, 10 pages\n"
+    assert result.stdout == "healthy: 3 web servers, 10 files\n"
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def test_doctor_exits_1_and_suggests_a_remedy_for_a_dead_server() -> None:
         " from this host too\n         next: "
     )
     assert "dws node forget web-3" in result.stdout
-    assert result.stdout.endswith("1 problem; 3 web servers, 10 pages\n")
+    assert result.stdout.endswith("1 problem; 3 web servers, 10 files\n")
 
 
 def test_doctor_json_lists_problems_and_notices() -> None:

@@ -206,7 +206,7 @@ def test_trace_of_multiple_pages_summarizes_them_as_one_read() -> None:
         return {"/a": bytes(100), "/b": bytes(100)}
 
     out = run(script, "get", "/a", "/b", "/a").stdout
-    assert "get /a and 1 more" in out and "2 pages, 200 B, digests verified" in out
+    assert "get /a and 1 more" in out and "2 files, 200 B, digests verified" in out
     assert "patterns/transfer.py" not in out
 
 
@@ -225,7 +225,7 @@ def failing(error: BaseException) -> Script:
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (errors.NotFound("no such page: /a"), exits.NOT_FOUND),
+        (errors.NotFound("no such file: /a"), exits.NOT_FOUND),
         (errors.Unreachable("no answer"), exits.UNREACHABLE),
         (KeyboardInterrupt(), exits.INTERRUPTED),
         (OSError(28, "No space left on device"), exits.FAILED),
@@ -279,15 +279,15 @@ PAGE = (VERSION, 5000, bytes(32), b"", [2, 9])
 SAYS = [
     (Locate(["/a", "/b", "/c", "/d"]), "where is /a, /b, /c and 1 more?"),
     (Locate(["/a"], 0, [2]), "where is /a?, avoiding web-2 if possible"),
-    (Located(3, 9, None, [None]), "there is no such page"),
+    (Located(3, 9, None, [None]), "there is no such file"),
     (Located(3, 9, None, [PAGE]), "version 3.7, 4.9 KiB, on web-2, server 9"),
-    (Located(3, 9, None, [PAGE, None, PAGE]), "2 pages, 9.8 KiB, 1 not found"),
+    (Located(3, 9, None, [PAGE, None, PAGE]), "2 files, 9.8 KiB, 1 not found"),
     (Located(3, 9, None, [(*PAGE[:4], [])], [Later(0, 0.5, "")]),
      "version 3.7, 4.9 KiB, on no live server; try again in 0.5 s"),
     (Located(3, 9, None, [(*PAGE[:4], [])], [Later(0, 0.0, "web-8")]),
      "version 3.7, 4.9 KiB, on no live server, last on web-8"),
     (Fetch([("/a", VERSION)]), "/a 3.7"),
-    (Fetched([5, 6, -1, -2]), "2 pages, 11 B, 1 not on this server, 1 did not fit"),
+    (Fetched([5, 6, -1, -2]), "2 files, 11 B, 1 not on this server, 1 did not fit"),
     (Read("/a", VERSION, 3 * MIB, MIB), "1.0 MiB from 3 MiB"),
     (ReadData(7, 5), "5 B from 7 B"),
     (Digests("/a", VERSION), "digests of the chunks of /a 3.7"),
@@ -303,11 +303,11 @@ SAYS = [
      "version 3.7, primary web-2, backup web-1, 2 copies"),
     (Reserved(3, VERSION, None, [0], 9.0, 2), "version 3.7, nothing to send, 2 copies, 1 already stored"),
     (Stage(bytes(16), VERSION, 1, [StagePart(0, MIB, MIB)]), "1.0 MiB at 1 MiB"),
-    (Stage(bytes(16), VERSION, 1, [StagePart(0, 0, 5), StagePart(1, 0, 5)]), "10 B, 2 pages"),
+    (Stage(bytes(16), VERSION, 1, [StagePart(0, 0, 5), StagePart(1, 0, 5)]), "10 B, 2 files"),
     (Staged(0, 2 * MIB), "received 2 MiB"),
-    (Commit(bytes(16), VERSION, 1, [CommitPage(0, "/a", 5, bytes(32), "", 0.0)]), "make 1 page durable"),
+    (Commit(bytes(16), VERSION, 1, [CommitPage(0, "/a", 5, bytes(32), "", 0.0)]), "make 1 file durable"),
     (Commit(bytes(16), VERSION, 1, [CommitPage(0, "/a", 5, bytes(32), "", 0.0)], True),
-     "make 1 page durable, data included"),
+     "make 1 file durable, data included"),
     (Committed(8), "fsynced as change 8 on this server's disk"),
     (Await(bytes(16), 1, 1.0), "wait up to 1 s for progress or the outcome (1 copy stored so far)"),
     (Await(bytes(16), 1 << 16, 1.0), "wait up to 1 s for the outcome"),

@@ -31,7 +31,7 @@ def test_get_of_a_missing_page_exits_3_and_keeps_the_local_file(run: Run, client
     Path("gone").write_text("old")
     result = run("get", "/gone", "/there")
     assert result.exit_code == 3
-    assert "/gone: there is no such page" in result.stderr
+    assert "/gone: there is no such file" in result.stderr
     assert Path("there").read_bytes() == b"T"
     assert Path("gone").read_text() == "old"
     assert sorted(path.name for path in Path().iterdir()) == ["gone", "there"]
@@ -201,7 +201,7 @@ def test_get_names_a_missing_folder_and_what_it_replaced_before_a_failure(run, c
     tree(Path(), "out/a")
     monkeypatch.setattr(client, "download", download)
     result = run("get", "-r", "/docs", "/typo", "-o", "out")
-    assert result.exit_code == 3 and "no pages found under /typo" in result.stderr
+    assert result.exit_code == 3 and "no files found under /typo" in result.stderr
     assert Path("out/a").read_text() == "this is out/a"
     result = run("get", "-r", "/docs", "-o", "out")
     assert result.exit_code == 4 and "out/a (replaced)" in result.stderr

@@ -24,7 +24,7 @@ def was_put(client: FakeClient, run: Run) -> None:
 def test_put_delete_makes_the_prefix_match_the_directory(run: Run, client: FakeClient) -> None:
     result = run(*MIRROR, "--yes")
     assert result.exit_code == 0, result.output
-    assert result.stdout.startswith("stored 4 pages, 74 B, 2 replaced, copies 2/2; removed 3 pages\n")
+    assert result.stdout.startswith("stored 4 files, 74 B, 2 replaced, copies 2/2; removed 3 files\n")
     assert result.stdout.endswith("  removed: /x/deep/old, /x/drafts/gone, /x/old\n")
     below = ["/x/changed", "/x/drafts/a", "/x/new", "/x/same"]
     assert sorted(client.pages) == sorted([*below, "/x", "/xy", "/other"])
@@ -52,7 +52,7 @@ def test_a_dry_run_lists_what_would_be_stored_left_and_removed(run: Run, client:
         "remove  /x/old",
     ]
     assert result.stderr.splitlines() == [
-        "would store 2 pages, leave 2 pages, remove 2 pages", "would replace 1 page: /x/changed",
+        "would store 2 files, leave 2 files, remove 2 files", "would replace 1 file: /x/changed",
     ]  # fmt: skip
     told = json.loads(run(*MIRROR, "--dry-run", "--json").stdout)
     assert {"action": "leave", "name": "/x/same", "path": "site/same", "size": 17} in told
@@ -67,7 +67,7 @@ def test_put_delete_requires_confirmation_before_any_change(
     on_a_terminal(monkeypatch)
     result = run(*MIRROR, stdin=b"n\n")
     assert result.exit_code == 1
-    assert "store 4 pages, and remove 3 pages below /x/?" in result.stderr
+    assert "store 4 files, and remove 3 files below /x/?" in result.stderr
     assert "/x/old" in client.pages
     assert not client.puts
     assert run(*MIRROR, stdin=b"y\n").exit_code == 0

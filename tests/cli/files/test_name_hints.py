@@ -20,7 +20,7 @@ from tests.support.launcher.commands import process_environment
         ("get /shop/img/ -o out", 2, "`dws get -r /shop/img/ -o out/`"),
         ("rm /shop/img", 3, "`dws rm -r /shop/img`"),
         ("rm -r -y /shop/img/a.png/", 3, "leave out the final slash"),
-        ("rm -r -y /shop /typo", 3, "no pages found under /typo"),
+        ("rm -r -y /shop /typo", 3, "no files found under /typo"),
         ("stat /shop", 3, "`dws stat -r /shop`"),
         ("ls /shop/imgs/new", 0, "`dws ls /shop/`"),
         ("ls /shop/*", 0, "`dws ls /shop/`"),
@@ -66,7 +66,7 @@ def test_advised_commands_work_in_a_shell(shared_cluster, tmp_path, monkeypatch)
     follow(f"get {bucket}/100%/*[1].p?g -o out", 3)
     assert [it.name for it in Path("out").iterdir()] == ["it's [1].png"]
     for pattern, count in (("*", 2), ("a*", 1)):
-        assert f"would move {count} page" in follow(f"mv {bucket}/50%/{pattern} {bucket}/new --dry-run", 3)
+        assert f"would move {count} file" in follow(f"mv {bucket}/50%/{pattern} {bucket}/new --dry-run", 3)
     for line, left in ((f"rm {bucket}/50%/*", [f"{bucket}/50%/in/b.png"]), (f"rm -ry {bucket}/50%/i*", [])):
         follow(line, 3)
         assert dws(f"ls {bucket}/50%").stdout.splitlines() == left

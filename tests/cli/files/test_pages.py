@@ -62,7 +62,7 @@ def test_recursive_rm_prompts_for_confirmation_on_a_terminal(
     client.add("/docs/c")
     on_a_terminal(monkeypatch)
     result = run("rm", "-r", "/docs", stdin=answer.encode())
-    assert "remove 1 page within /docs?" in result.stderr
+    assert "remove 1 file within /docs?" in result.stderr
     assert len(client.pages) == left
     assert result.exit_code == {"y\n": 0, "n\n": 1, "": 130}[answer]
 
@@ -103,7 +103,7 @@ def test_large_rm_uses_full_batches_and_removes_the_headers_file_last(run: Run, 
     for name in ["/site/_headers", *names]:
         client.add(name)
     with patch.object(client, "remove", wraps=client.remove) as remove:
-        assert "removed 2,101 pages" in run("rm", "-r", "--yes", "/site").stdout
+        assert "removed 2,101 files" in run("rm", "-r", "--yes", "/site").stdout
     batches = [call.args[0] for call in remove.call_args_list]
     assert batches == [names[:1000], names[1000:2000], names[2000:], ["/site/_headers"]]
 

@@ -62,7 +62,7 @@ def test_two_files_for_one_page_are_refused(run: Run, client: FakeClient) -> Non
     tree(Path(), "a/x", "b/x")
     result = run("put", "a/.", "b/.")
     assert result.exit_code == 2
-    assert "b/x: has the same page name (/x) as a/x" in result.stderr
+    assert "b/x: has the same stored name (/x) as a/x" in result.stderr
     assert not client.puts
 
 
@@ -107,9 +107,9 @@ def test_put_stores_standard_input_under_the_given_page_name(run: Run, client: F
 
 def test_put_reports_the_stored_pages_bytes_and_copies(run: Run) -> None:
     tree(Path(), "site/a", "site/b")
-    assert run("put", "site").stdout == "stored 2 pages, 28 B, copies 2/2\n  /a\n  /b\n"
+    assert run("put", "site").stdout == "stored 2 files, 28 B, copies 2/2\n  /a\n  /b\n"
     assert run("put", "site/a").stdout.splitlines() == [
-        "stored 1 page, 14 B, 1 replaced, copies 2/2, version 3.3", "  /a (replaced)",
+        "stored 1 file, 14 B, 1 replaced, copies 2/2, version 3.3", "  /a (replaced)",
     ]  # fmt: skip
     assert json.loads(run("put", "site", "--to", "/new", "--json").stdout) == {
         "pages": 2, "bytes": 28, "skipped": 0, "copies": 2, "replaced": 0,
@@ -122,7 +122,7 @@ def test_partially_failed_put_reports_the_number_of_stored_pages(run: Run, clien
     result = run("put", "site", "--json")
     assert result.exit_code == 5
     assert result.stdout == ""
-    assert "at least 5 of 9 pages were stored" in result.stderr
+    assert "at least 5 of 9 files were stored" in result.stderr
 
 
 def test_dry_run_sends_nothing(run: Run, client: FakeClient) -> None:
@@ -130,7 +130,7 @@ def test_dry_run_sends_nothing(run: Run, client: FakeClient) -> None:
     client.add("/x/a", b"this is site/a")
     client.add("/x/b/c")
     result = run("put", "site", "--to", "/x", "--dry-run")
-    assert result.stderr.endswith("would replace 1 page: /x/b/c\n")
+    assert result.stderr.endswith("would replace 1 file: /x/b/c\n")
     assert result.stdout == "site/a → /x/a\nsite/b/c → /x/b/c\n"
     planned = json.loads(run("put", "site", "--to", "/x", "--dry-run", "--json").stdout)
     assert [page["name"] for page in planned] == ["/x/a", "/x/b/c"]

@@ -25,7 +25,7 @@ def test_node_drain_waits_until_it_is_safe_to_stop(run: Run, statuses: list[Any]
     statuses += [drained(9), errors.Unreachable("no answer from x"), drained(4), drained(0)]
     result = run("node", "drain", "web-1")
     assert result.exit_code == 0 and "web-1 is safe to stop" in result.stdout
-    for part in ("9 pages", "still trying: no answer from x", "4 pages"):
+    for part in ("9 files", "still trying: no answer from x", "4 files"):
         assert part in result.stderr
     assert not statuses
 

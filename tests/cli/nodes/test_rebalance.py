@@ -21,9 +21,9 @@ def test_rebalance_reports_progress_until_completion(
     statuses += [spread(9), errors.Unreachable("no answer"), spread(12), spread(20, False, "they are even")]
     result = run("rebalance")
     assert result.exit_code == 0 and client.rebalances == [False] and not statuses
-    for part in ("9 pages, 9.0 KiB copied, 3 pages/s, uneven by 50%", "still trying: no answer", "12 pages"):
+    for part in ("9 files, 9.0 KiB copied, 3 files/s, uneven by 50%", "still trying: no answer", "12 files"):
         assert part in result.stderr
-    assert "20 pages" in result.stdout and "ended: they are even" in result.stdout
+    assert "20 files" in result.stdout and "ended: they are even" in result.stdout
 
 
 def test_rebalance_is_requested_again_after_a_balancer_restart(
@@ -56,5 +56,5 @@ def test_rebalance_supports_the_no_wait_and_stop_options(run: Run, client: FakeC
 
 def test_status_shows_the_progress_of_a_running_rebalance(run: Run, statuses: list[Any]) -> None:
     statuses += [spread(9, text="old copies are being dropped"), spread(0, running=False)]
-    assert "rebalance 9 pages, 9.0 KiB copied" in run("status").stdout
+    assert "rebalance 9 files, 9.0 KiB copied" in run("status").stdout
     assert "rebalance" not in run("status").stdout, "nobody has asked for it"

@@ -70,7 +70,7 @@ def test_the_printed_commands_undo_a_mirror_and_reverse_that(
     plan = {it["name"]: it["action"] for it in sh.json(f"{undo} --dry-run")["changes"]}
     assert plan == {"/mirror/old": "restore", "/mirror/both": "revert", "/mirror/new": "remove"}
     on_a_terminal(monkeypatch)
-    assert "restore 1 page (3 B)" in sh(undo, 1, stdin="n\n").stdout
+    assert "restore 1 file (3 B)" in sh(undo, 1, stdin="n\n").stdout
     reverse = printed_command(sh(undo, stdin="y\n"), "to reverse")
     assert sh("ls /mirror").stdout == "/mirror/both\n/mirror/old\n"
     assert "nothing to undo" in sh(undo).stderr
@@ -172,7 +172,7 @@ def test_lifecycle_flags_change_only_their_own_rule(sh: Shell, real: dws.Client)
     sh("bucket set cycle --versioning Enabled --expire-noncurrent 1m")
     logs = LifecycleRule(prefix="logs/", expire_s=86_400, abort_s=3_600)
     assert rules() == (from_s3, logs, LifecycleRule(noncurrent_s=60))
-    assert "/cycle/logs/…: expire pages after 1 day, abort" in sh("bucket show cycle").stdout
+    assert "/cycle/logs/…: expire files after 1 day, abort" in sh("bucket show cycle").stdout
     sh("bucket set cycle --expire-noncurrent off")
     assert "keep deleting: tmp/, logs/; name one" in sh("bucket set cycle --expire off", 8).stderr
     sh("bucket set cycle --expire-noncurrent off")
@@ -185,7 +185,7 @@ def test_lifecycle_flags_change_only_their_own_rule(sh: Shell, real: dws.Client)
 def test_lifecycle_flags_never_widen_a_selective_rule(sh: Shell, real: dws.Client) -> None:
     rules = (LifecycleRule(expire_s=60, tags=(("k", "v"),)), LifecycleRule(keep_noncurrent=2))
     real.set_bucket(real.create_bucket("picky").name, versioning="enabled", lifecycle=rules)
-    assert "/picky/… if tagged k=v: expire pages after" in sh("bucket show picky").stdout
+    assert "/picky/… if tagged k=v: expire files after" in sh("bucket show picky").stdout
     assert "tagged k=v" in sh("bucket set picky --expire 1d", 1).stderr
     assert "except the newest 2" in sh("bucket set picky --expire-noncurrent 1d", 1).stderr
     sh("bucket set picky --abort-uploads 1h")
@@ -203,8 +203,8 @@ def test_a_mistyped_lifecycle_prefix_is_refused(sh: Shell, real: dws.Client) -> 
     for prefix in ("logs/*", "./logs/", "s3://typed/logs/", "typed/logs/", "logs\\", " logs/"):
         assert "such as logs/" in sh(f"bucket set typed --prefix '{prefix}' --expire 1d", 2).stderr
     assert real.history_policy("/typed/").lifecycle == ()
-    assert "no page name" in sh("bucket set typed --prefix /typed/typed/ --expire 1d").stderr
-    assert "no page name" not in sh("bucket set typed --prefix logs/ --expire 1d").stderr
+    assert "no file name" in sh("bucket set typed --prefix /typed/typed/ --expire 1d").stderr
+    assert "no file name" not in sh("bucket set typed --prefix logs/ --expire 1d").stderr
 
 
 def test_years_are_calendar_years(sh: Shell, real: dws.Client) -> None:
@@ -240,7 +240,7 @@ def test_rm_works_with_a_balancer_without_history_support(
     client.add("/a")
     monkeypatch.setattr(client, "history_policy", refuse)
     result = run("rm", "/a")
-    assert (result.exit_code, result.stdout, result.stderr) == (0, "removed 1 page\n", "")
+    assert (result.exit_code, result.stdout, result.stderr) == (0, "removed 1 file\n", "")
 
 
 def test_commands_accept_a_former_id_and_moves_do_not_pass_it_on(sh: Shell, real: dws.Client) -> None:

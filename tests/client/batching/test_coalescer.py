@@ -209,7 +209,7 @@ def test_the_names_of_one_call_are_in_one_lookup(program: Program) -> None:
 @pytest.mark.parametrize(
     ("harm", "error", "text"),
     [
-        (lambda store: store.pages.pop("/c"), NotFound, "no such page: /c"),
+        (lambda store: store.pages.pop("/c"), NotFound, "no such file: /c"),
         (lambda store: store.silent.add(2), Unavailable, "no answer from web-2 for /c"),
         (lambda store: store.empty.add(2), Unavailable, "no copy on web-2 for /c"),
         (lambda store: store.lying.add(2), IntegrityError, "wrong digest: /c from web-2"),
@@ -302,7 +302,7 @@ def test_read_result_depends_only_on_its_own_pages_under_random_faults(seed: int
         pages = {name: store.pages[name] for name in caller.names if name != "/none"}
         small = {name: data for name, (_, data, _) in pages.items() if len(data) <= MIB}
         if "/none" in caller.names:
-            assert str(caller.error) == "no such page: /none"
+            assert str(caller.error) == "no such file: /none"
         elif caller.error is None:
             assert caller.result[0] == small
             assert {page.name for page in caller.result[1]} == pages.keys() - small.keys()

@@ -58,7 +58,7 @@ def test_unclosed_clients_are_freed_immediately_with_a_warning(route: Route) -> 
         assert lent() == before, (lent(), before)
         texts = [str(each.message) for each in told if each.category is ResourceWarning]
         assert texts.count(f"unclosed client of {endpoint}") == 90, texts
-        assert texts.count("unclosed page /route/large") == 30, texts
+        assert texts.count("unclosed file /route/large") == 30, texts
         assert len(texts) == 120, texts
     """
     run(route, script)

@@ -43,7 +43,7 @@ def test_extra_callback_is_evaluated_after_the_stream_is_read(
 def test_put_with_an_invalid_extra_stores_nothing(client: dws.Client) -> None:
     with pytest.raises(OverBound, match="4,096"):
         client.put({"/no": io.BytesIO(bytes(2 * MIB))}, extras={"/no": lambda: {"a": "x" * 5000}})
-    with pytest.raises(ConfigError, match="'author' is not a page"):
+    with pytest.raises(ConfigError, match="'author' is not a file"):
         client.put({"/no": b""}, extras={"author": "Ada"})
     assert client.stat(["/no"]) == [None]
 

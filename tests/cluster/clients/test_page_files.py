@@ -208,7 +208,7 @@ def test_a_handled_exception_never_loses_data_silently(client: dws.Client) -> No
 @pytest.mark.parametrize("wrap", [lambda file: file, lambda file: io.TextIOWrapper(file, "utf-8")])
 def test_a_file_that_is_never_closed_is_not_stored(client: dws.Client, wrap) -> None:
     file = wrap(client.open("/forgotten", "wb"))
-    with pytest.warns(RuntimeWarning, match="unclosed page /forgotten was not stored"):
+    with pytest.warns(RuntimeWarning, match="unclosed file /forgotten was not stored"):
         del file
         gc.collect()
     assert client.stat(["/forgotten"]) == [None]

@@ -117,7 +117,7 @@ def test_undo_skips_pages_whose_old_version_was_purged(run: Shell, client: dws.C
     for content in (b"2", b"3"):
         client.put(dict.fromkeys([replaced, recreated, added], content))
     client.revise([Step(Action.PURGE, replaced, old)])  # Like an expiry, this leaves no audit entry.
-    assert "except for 2 pages" in run(f"undo {site} --to @{then} --yes", 1).output
+    assert "except for 2 files" in run(f"undo {site} --to @{then} --yes", 1).output
     assert [it.name for it in client.list(site)] == [replaced, recreated]
     with pytest.raises(Refused, match="purged or has expired"):
         client.undo(site, then)

@@ -107,7 +107,7 @@ def test_trace_shows_every_message_of_a_get_and_a_put(cluster: Make, tmp_path: P
 
     code, out = trace(running, "get", "/none")
     assert code == exits.NOT_FOUND
-    assert "there is no such page" in out and "failed     after " in out and "1 request, " in out
+    assert "there is no such file" in out and "failed     after " in out and "1 request, " in out
 
     # And without a balancer.
     running.kill("balancer")

@@ -166,7 +166,7 @@ def test_restore_activates_the_saved_release_and_keeps_later_releases(dws: Shell
     assert shown(client, "/saved") == two
     assert "release 3 of /saved/ is active" in dws("restore saved /saved --overwrite").stderr
     assert shown(client, "/saved") == one
-    assert "restored 0 pages" in dws("restore saved /saved").stdout
+    assert "restored 0 files" in dws("restore saved /saved").stdout
     dws("rollback /saved")
     assert shown(client, "/saved") == two
 

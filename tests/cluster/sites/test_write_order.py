@@ -109,8 +109,8 @@ def test_put_never_exposes_a_secret(
     report = shared_nodes.command("put", write_tree(tmp_path, after), "--to", "/", *flags)
     assert exposed == set()
     assert contents(client) == after
-    assert f"stored {len(after)} page" in report.stdout
-    assert f"removed {len(before.keys() - after.keys())} page" in report.stdout
+    assert f"stored {len(after)} file" in report.stdout
+    assert f"removed {len(before.keys() - after.keys())} file" in report.stdout
 
 
 def test_upload_replaces_a_secret_before_it_takes_the_password_off(

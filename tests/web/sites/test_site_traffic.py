@@ -85,7 +85,7 @@ def test_a_large_cluster_is_not_listed_completely(cluster: Cluster, monkeypatch:
         client.remove(names)
     sizes = {site.prefix: site.size_bytes for site in listing.sites}
     assert (sizes["/all/wiki/"], sizes["/secret/"], sizes["/shop/"]) == (10, 10, len(PAGE) + len(LARGE))
-    assert any("has more than 2,000 pages" in warning for warning in listing.warnings)
+    assert any("has more than 2,000 files" in warning for warning in listing.warnings)
 
 
 def test_a_damaged_release_list_hides_no_other_site(cluster: Cluster) -> None:
