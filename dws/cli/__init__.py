@@ -1,8 +1,8 @@
 """The `dws` command line: it parses flags and settings, calls the client, and prints the results.
 
-Data goes to stdout; logs, progress and errors go to stderr. Modules import their dependencies only when a
-command runs, so `dws --help` loads no socket library. `dws --version`, which other programs often call first,
-does not even load click.
+Data goes to stdout; logs, progress and errors go to stderr. A command's module is imported only when that
+command is named, so `dws --help` loads no socket library. `dws --version`, which other programs often call
+first, does not even load click.
 """
 
 import atexit

@@ -6,10 +6,11 @@ These commands never modify the pages that store releases unless explicitly requ
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
+from dws.access.replaced_pages import was_served
 from dws.cli import output
 from dws.cli.history_text import command_text
 from dws.cli.session import Session
@@ -25,9 +26,7 @@ from dws.protocol.releases import (
     read_state,
     state_name,
 )
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
+from dws.sdk.client import Client
 
 #: Maximum number of parent folders that a command checks for releases. The shortest paths are preferred.
 _FOLDERS_MAX: Final = 1000
@@ -49,13 +48,13 @@ def _listing_advice(site: str) -> str:
     return output.printable(f"`{command_text(session, 'releases', f'{site}/', '--files')}` lists its files")
 
 
-def deployed_site_of(client: "Client", name: str) -> str:
+def deployed_site_of(client: Client, name: str) -> str:
     """Return the nearest deployed site that covers a page or folder, or "" if there is none."""
     sites = _deployed(client, _states_above(client, [name.rstrip("/") + "/"]))
     return next((f"{site}/" for site, _ in sites), "")
 
 
-def note_deployed_file(client: "Client", name: str) -> None:
+def note_deployed_file(client: Client, name: str) -> None:
     """Say so if `name` is below a deployed site, whose files have no history under their own names."""
     for site, _ in _deployed(client, _states_above(client, [name])):
         output.say(
@@ -65,7 +64,7 @@ def note_deployed_file(client: "Client", name: str) -> None:
 
 
 def warn_if_nested(
-    client: "Client", site: str, names: Iterable[str], *, is_new: bool, program: str = "dws"
+    client: Client, site: str, names: Iterable[str], *, is_new: bool, program: str = "dws"
 ) -> None:
     """After a deploy, warn if an inner site, such as /a/b/, hides the files of an outer site, such as /a/.
 
@@ -85,7 +84,7 @@ def warn_if_nested(
         output.warn(f"could not check whether this site is nested with another site: {error}")
 
 
-def note_active_release(client: "Client", names: Iterable[str]) -> None:
+def note_active_release(client: Client, names: Iterable[str]) -> None:
     """Print a note if HTTP visitors get a deployed release instead of these pages. Errors become warnings."""
     states = _states_above(client, names)
     try:
@@ -98,7 +97,7 @@ def note_active_release(client: "Client", names: Iterable[str]) -> None:
         output.warn(f"could not check whether visitors get a release instead of these files: {error}")
 
 
-def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> str:
+def resolve_served_page(client: Client, name: str, others: Sequence[str]) -> str:
     """Return the name of the stored page that visitors get when they request `name`.
 
     Raise NotFound if `name` is in a deployed site that lacks it. `others` are candidates for "did you mean".
@@ -122,9 +121,7 @@ def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> s
     raise NotFound(f"{missing}; did you mean {other}?" if other else missing)
 
 
-def _stored_as(client: "Client", site: str, state: SiteState, release: Release, name: str) -> str | None:
-    from dws.access.replaced_pages import was_served
-
+def _stored_as(client: Client, site: str, state: SiteState, release: Release, name: str) -> str | None:
     if not release.manifest:
         page, state_page = client.stat([name, state_name(site)])
         if page is None or state_page is None:
@@ -139,7 +136,7 @@ def _stored_as(client: "Client", site: str, state: SiteState, release: Release, 
     return blob_name(site, file.digest) if file else None
 
 
-def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
+def _states_above(client: Client, names: Iterable[str]) -> list[str]:
     """Look in the parent folders of `names` for deployed sites. Return the names of the internal pages that
     hold those sites' release lists, deepest folder first."""
     folders: set[str] = set()
@@ -152,7 +149,7 @@ def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
     return [page.record.name for page in client.stat(list(filterfalse(name_error, states))) if page]
 
 
-def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, SiteState]]:
+def _deployed(client: Client, states: Iterable[str]) -> Iterator[tuple[str, SiteState]]:
     """Read the named pages, each of which holds one site's list of releases. Yield (site prefix, list) for
     the sites whose visitors currently get a release made by `dws deploy`."""
     for name in states:
@@ -160,8 +157,8 @@ def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, Si
             yield site_of(name), state
 
 
-def all_sites(client: "Client") -> tuple[str, ...]:
+def all_sites(client: Client) -> tuple[str, ...]:
     """Return the prefixes of all sites that have releases."""
-    from dws.deploy.site import search_sites  # imported late, so that `--help` does not load zmq
+    from dws.deploy.site import search_sites  # imported late, because most commands need none of it
 
     return tuple(f"{site}/" for sites, _ in search_sites(client) for site in sites)

@@ -2,13 +2,14 @@
 
 import shlex
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from msgspec import to_builtins
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
+from dws.backup.ancestry.standing import Standing
 from dws.backup.results import scheduled_bucket
 from dws.backup.schedule import control
 from dws.backup.stores.s3_access import S3Access, S3Location
@@ -21,15 +22,12 @@ from dws.cli.backups.takeover import offer_takeover, takeover_options
 from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
+from dws.hazards import Hazard
 from dws.sdk.client import Client
 from dws.settings.moments import parse_daily_time
 from dws.tenancy.records import view_of
+from dws.tenancy.records.backup_results import BucketReport
 from dws.tenancy.records.backup_schedule import DEFAULT_SCHEDULE, BackupSchedule, Run, RunOptions
-
-if TYPE_CHECKING:
-    from dws.backup.ancestry.standing import Standing
-    from dws.hazards import Hazard
-    from dws.tenancy.records.backup_results import BucketReport
 
 
 @click.group(
@@ -112,7 +110,7 @@ def set_schedule(
 
 def sealed_schedule(
     session: Session, client: Client, schedule: BackupSchedule, *, take_over: bool
-) -> "tuple[bytes, list[Hazard], Standing, BucketReport]":
+) -> tuple[bytes, list[Hazard], Standing, BucketReport]:
     """Test the store with the AWS_ variables. Return the content of the schedule's page, and the findings."""
     keys = require_cluster_keys(session)
     check_libraries()

@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypedDict, Unpack
+from typing import Final, TypedDict, Unpack
 
 import click
 
 from dws.access.password_settings import setting_for
 from dws.cli import output, prompts, times
+from dws.cli.deploys.certificate_wait import wait_for_hosts
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import grouped
 from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
@@ -16,14 +17,13 @@ from dws.primitives.pasted import checked_text
 from dws.primitives.units import is_off
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
 from dws.protocol.messages import UNKNOWN, UP
+from dws.sdk.client import Client
+from dws.sdk.publication import served_files
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import password_prefix, shown_prefix
 from dws.tenancy.proxies import TIMEOUT_MAX_S, describe_options
 from dws.tenancy.proxy_health import ProxyInfo
 from dws.tenancy.records import Domain, Proxy, view_of
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 
 class _Options(TypedDict):
@@ -138,8 +138,7 @@ def add(
     An UPSTREAM is a URL, HOST:PORT, :PORT, a container's name or unix:PATH. Several upstreams take turns. The
     command adds the domain if it is new, and says what each upstream answered.
     """
-    # Imported late, so that `--help` does not load the client.
-    from dws.cli.deploys.certificate_wait import wait_for_hosts
+    # Imported late, because the other proxy commands need none of it.
     from dws.cli.deploys.site_urls import SiteUrls
 
     with session.client() as client:
@@ -285,10 +284,8 @@ def _report(info: ProxyInfo) -> None:
         output.say(output.printable(notice))
 
 
-def _report_surroundings(client: "Client", config: ClusterConfig, added: Proxy) -> None:
+def _report_surroundings(client: Client, config: ClusterConfig, added: Proxy) -> None:
     """Say which password applies to a new proxy, and which stored files it hides."""
-    from dws.sdk.publication import served_files
-
     if (domain := config.domains.get(added.host)) is None:
         return
     prefix = password_prefix(domain, added.path)

@@ -1,7 +1,7 @@
-"""The `dws alert` commands. They import the client late, so that `--help` does not load it."""
+"""The `dws alert` commands, which manage the receivers of alerts."""
 
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from msgspec import to_builtins
@@ -9,10 +9,17 @@ from msgspec import to_builtins
 from dws.cli import exits, output, prompts
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
-
-if TYPE_CHECKING:
-    from dws.doctor.alerts.receivers import ReceiverInfo
-    from dws.sdk.client import Client
+from dws.doctor.alerts.control import (
+    add_receiver,
+    list_receivers,
+    remove_receiver,
+    seal_url,
+    send_tests,
+    url_digest,
+)
+from dws.doctor.alerts.receivers import ReceiverInfo
+from dws.doctor.alerts.urls import checked_url
+from dws.sdk.client import Client
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -45,9 +52,6 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
     An http:// or https:// URL gets a JSON POST. Mail, Slack, ntfy and other services take Apprise's URLs.
     With -, the URL is read from standard input, which keeps its secrets out of the shell's history.
     """
-    from dws.doctor.alerts.control import add_receiver
-    from dws.doctor.alerts.urls import checked_url
-
     if click.get_current_context().args:
         raise click.UsageError("give one URL at a time, in quotes")
     url = checked_url(_read_url() if url == "-" else url, is_heartbeat=heartbeat)
@@ -68,8 +72,6 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
 @client_command
 def ls(session: Session, /) -> None:
     """List the receivers and their last deliveries. The secrets in URLs are masked."""
-    from dws.doctor.alerts.control import list_receivers
-
     with session.client() as client:
         receivers = client.internal.run(list_receivers)
     rows = (
@@ -90,8 +92,6 @@ def ls(session: Session, /) -> None:
 @client_command
 def rm(session: Session, /, receiver_id: str) -> None:
     """Remove a receiver. `dws alert ls` shows the ids."""
-    from dws.doctor.alerts.control import remove_receiver
-
     with session.client() as client:
         old = client.internal.run(remove_receiver, receiver_id)
     session.print_result({"id": old.id, "url": old.shown}, output.printable(f"removed {old.id}: {old.shown}"))
@@ -105,8 +105,6 @@ def test(session: Session, /, receiver_id: str | None) -> int:
 
     The cluster sends it in the same way as an alert. The exit code is 1 if a delivery fails.
     """
-    from dws.doctor.alerts.control import send_tests
-
     with session.client() as client:
         results = client.internal.run(send_tests, receiver_id)
     rows = ((it.id, it.url, f"failed: {it.error}" if it.error else "delivered") for it in results)
@@ -114,9 +112,7 @@ def test(session: Session, /, receiver_id: str | None) -> int:
     return exits.FAILED if any(it.error for it in results) else exits.OK
 
 
-def _digest(session: Session, client: "Client", url: str) -> str:
-    from dws.doctor.alerts.control import seal_url, url_digest
-
+def _digest(session: Session, client: Client, url: str) -> str:
     if not session.gateway:
         return url_digest(url, session.key.pair.secret if session.key else b"")
     from dws.cli.gateway_reports import fetch_alert_digest
@@ -131,11 +127,11 @@ def _read_url() -> str:
     return credential_text(sys.stdin.buffer, "the standard input")
 
 
-def _use(receiver: "ReceiverInfo") -> str:
+def _use(receiver: ReceiverInfo) -> str:
     return "heartbeats" if receiver.heartbeat else "alerts"
 
 
-def _last_sent(receiver: "ReceiverInfo") -> str:
+def _last_sent(receiver: ReceiverInfo) -> str:
     if not receiver.sent_at:
         return "never"
     # The cluster stores the time of only one heartbeat an hour.

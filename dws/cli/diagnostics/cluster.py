@@ -5,7 +5,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -43,9 +43,7 @@ from dws.protocol.messages import (
 from dws.protocol.names import check_name, format_version
 from dws.protocol.places import is_configured
 from dws.protocol.urls import candidates
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
+from dws.sdk.client import Client
 
 _POLL_INTERVAL_S: Final = 1.0
 #: How often `--watch` checks between two polls whether its access key was revoked.
@@ -98,7 +96,7 @@ def status(session: Session, /, watch: bool, details: bool = False) -> int:
     return exits.OK
 
 
-def _report(session: Session, client: "Client", inspector: Inspector | None) -> tuple[dict[str, object], str]:
+def _report(session: Session, client: Client, inspector: Inspector | None) -> tuple[dict[str, object], str]:
     """Return the status as JSON and as text. With `inspector`, a cluster of hosts gets the owner's view."""
     status = client.status()
     relay, backups, bulk = client.relay, survey_backups(client, status), survey_bulk_changes(client, status)
@@ -113,7 +111,7 @@ def _report(session: Session, client: "Client", inspector: Inspector | None) -> 
     return to_plain(status) | added | space, text
 
 
-def _is_known_to_run_on_hosts(client: "Client", status: ClusterStatus) -> bool:
+def _is_known_to_run_on_hosts(client: Client, status: ClusterStatus) -> bool:
     try:
         return runs_on_hosts(client, status)
     except DwsError:
@@ -480,7 +478,7 @@ class StatusWatch:
             with self._session.client(timeout_s=timeout_s, on_silence=None) as client:
                 self._show_until_key_changes(client, show)
 
-    def _show_until_key_changes(self, client: "Client", show: Callable[[str], None]) -> None:
+    def _show_until_key_changes(self, client: Client, show: Callable[[str], None]) -> None:
         """Show the cluster status repeatedly. Return when a poll fails and the client's key has changed on
         disk, as after `dws keys rotate`, so that the caller can reconnect with the new key."""
         while True:
@@ -496,13 +494,13 @@ class StatusWatch:
                 time.sleep(pause_s / steps)
                 self._raise_refusal(client)
 
-    def _raise_refusal(self, client: "Client") -> None:
+    def _raise_refusal(self, client: Client) -> None:
         """Raise the error with which a gateway has refused or closed the tunnel, if retrying cannot help."""
         bridge = client.internal.runner.balancers.bridge if self._session.gateway else None
         if bridge and (failure := bridge.failure) and not isinstance(failure[1], Unreachable):
             raise failure[1]
 
-    def report(self, client: "Client") -> str:
+    def report(self, client: Client) -> str:
         """Poll the balancer once, and return the status or the error as text to display."""
         try:
             document, text = _report(self._session, client, self._inspector)

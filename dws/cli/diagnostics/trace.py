@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -18,9 +18,8 @@ from dws.primitives.plurals import names_text
 from dws.protocol.messages import to_plain
 from dws.protocol.names import check_name
 from dws.runtime.endpoints import endpoints_of
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
+from dws.sdk.client import Client
+from dws.sdk.inputs.file_scan import scan
 
 _ENDED: Final = "end"
 #: This is well below the default interval of heartbeats, because a status has only each server's latest one.
@@ -95,7 +94,7 @@ def _step_json(step: TraceStep | Elided) -> dict[str, Any]:
 
 
 def _traced(
-    session: Session, operation: str, subject: str, show_all: bool, run: "Callable[[Client], str]"
+    session: Session, operation: str, subject: str, show_all: bool, run: Callable[[Client], str]
 ) -> None:
     """Run a get or put and print its messages. The last rows and the summary are printed even if it fails."""
     balancers = session.gateway or ",".join(endpoints_of(session.balancer))
@@ -184,7 +183,7 @@ def get(session: Session, /, names: tuple[str, ...], show_all: bool) -> None:
         check_name(name)
     names = tuple(dict.fromkeys(names))
 
-    def read(client: "Client") -> str:
+    def read(client: Client) -> str:
         if len(names) == 1:
             page = client.download(names[0], Path(os.devnull))
             return f"{output.bytes_text(page.size)}, digests verified"
@@ -211,14 +210,12 @@ def put(session: Session, /, file: str, to: str, show_all: bool) -> None:
 
     The file is really stored, with the cluster's default number of copies.
     """
-    from dws.sdk.inputs.file_scan import scan
-
     plan = scan([file], to)
     if len(plan) != 1:
         raise click.UsageError(f"trace put requires exactly one file, but {file} contains {len(plan):,}")
     [page] = plan
 
-    def store(client: "Client") -> str:
+    def store(client: Client) -> str:
         # Pass a progress callback as `dws put` does, so that the client requests an update for each copy.
         info = client.put(
             {page.name: page.path}, modified={page.name: page.path.stat().st_mtime},

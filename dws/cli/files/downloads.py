@@ -8,7 +8,7 @@ from contextlib import closing, nullcontext
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple, cast
+from typing import IO, BinaryIO, NamedTuple, cast
 
 import click
 from blake3 import blake3
@@ -26,11 +26,9 @@ from dws.primitives.printable import shell_word
 from dws.protocol.limits import KIB
 from dws.runtime.spill import Sorter, SpilledList
 from dws.sdk.batching import grouped_by_size
+from dws.sdk.client import Client
 from dws.sdk.inputs.target_file import TargetFile
 from dws.sdk.version_calls import find_by_id
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 
 class PageFile(NamedTuple):
@@ -137,7 +135,7 @@ def get(
     return exits.OK
 
 
-def _download(client: "Client", plan: _Plan) -> list[str]:
+def _download(client: Client, plan: _Plan) -> list[str]:
     """Write the files and name them, even after a failure. Return the names of the missing pages."""
     count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
     written, details = WrittenFiles(), ""
@@ -152,7 +150,7 @@ def _download(client: "Client", plan: _Plan) -> list[str]:
     return missing
 
 
-def _is_local_target(client: "Client", name: str) -> bool:
+def _is_local_target(client: Client, name: str) -> bool:
     """Return True for a name such as /tmp/a.txt, which is in a local directory but in no stored folder."""
     folder = name if os.path.isdir(name) else os.path.dirname(name)
     return os.path.isdir(folder) and not (
@@ -170,7 +168,7 @@ def _read_only_hazards(plan: _Plan) -> list[Hazard]:
     return [Hazard(ErrorReason.LOSS, "this would replace read-only files", names, "", "yes")] if names else []
 
 
-def _version_of(client: "Client", name: str, at: float | None, version: str) -> int:
+def _version_of(client: Client, name: str, at: float | None, version: str) -> int:
     """Return the version that --at or --version selects, or 0 for the current one. Raises NotFound."""
     if not version:
         return 0 if at is None else client.version_at(name, at).version
@@ -192,7 +190,7 @@ def _files(versions: dict[str, int]) -> list[PageFile]:
 
 
 def _tree(
-    session: Session, client: "Client", prefixes: Sequence[str], at: float | None, bar: ProgressBar
+    session: Session, client: Client, prefixes: Sequence[str], at: float | None, bar: ProgressBar
 ) -> SpilledList[PageFile]:
     """Map every page under the prefixes to its path below the prefix. Raise NotFound if one has none."""
     pages, empty = SpilledList(list[PageFile]), list[str]()
@@ -224,7 +222,7 @@ def _checked_plan(directory: Path, pages: Iterable[PageFile], skip_unfit: bool, 
 
 
 def _write_all(
-    client: "Client", plan: _Plan, count: int, bar: ProgressBar, written: WrittenFiles
+    client: Client, plan: _Plan, count: int, bar: ProgressBar, written: WrittenFiles
 ) -> list[str]:
     """Download the `count` pages to their files, and return the names of the pages that do not exist.
 
@@ -253,7 +251,7 @@ def _write_all(
 
 
 def _write_page(
-    client: "Client", plan: _Plan, page: PageFile, data: bytes | None, bar: ProgressBar, written: WrittenFiles
+    client: Client, plan: _Plan, page: PageFile, data: bytes | None, bar: ProgressBar, written: WrittenFiles
 ) -> None:
     """Write a page to its file. The page is downloaded unless `data` has its content."""
     target = plan.directory / page.path
@@ -274,7 +272,7 @@ def _write_page(
         bar.warn(f"{target} was a symbolic link and is now a file; the link's target is unchanged")
 
 
-def _modified_at(client: "Client", page: PageFile, digest: bytes) -> float:
+def _modified_at(client: Client, page: PageFile, digest: bytes) -> float:
     """Return the modification time of the downloaded content, which may be newer than the listing, or 0."""
     if page.digest in (b"", digest):
         return page.modified
@@ -282,7 +280,7 @@ def _modified_at(client: "Client", page: PageFile, digest: bytes) -> float:
     return current.record.modified if current and current.record.digest == digest else 0.0
 
 
-def _read_batch(client: "Client", group: Sequence[PageFile], bar: ProgressBar) -> dict[str, bytes]:
+def _read_batch(client: Client, group: Sequence[PageFile], bar: ProgressBar) -> dict[str, bytes]:
     """Return the content of small pages, or {} if they must be downloaded one by one."""
     if len(group) == 1 or group[0].version:  # a batch can only read current versions
         return {}
@@ -299,7 +297,7 @@ def _affects_one_page(error: DwsError) -> bool:
     return isinstance(error, IntegrityError) or error.reason == ErrorReason.NO_LIVE_COPY
 
 
-def _to_stdout(session: Session, client: "Client", pages: Sequence[tuple[str, int]]) -> int:
+def _to_stdout(session: Session, client: Client, pages: Sequence[tuple[str, int]]) -> int:
     stdout = sys.stdout.buffer
     sink = TerminalWarner(stdout) if stdout.isatty() else stdout
     for name, version in pages:

@@ -8,6 +8,9 @@ from typing import Any, Final
 
 import click
 
+from dws.bulk.claim import earlier_run
+from dws.bulk.executor import execute
+from dws.bulk.mirror import Mirror
 from dws.bulk.record import BulkChange
 from dws.cli import output, prompts, released
 from dws.cli.files.undo_notes import UndoNote, prepare_note
@@ -76,11 +79,6 @@ class Difference:
         self, session: Session, arguments: Sequence[str], rules: Mapping[str, bytes], upload: Upload
     ) -> tuple[dict[str, object], UndoNote]:
         """Upload the files and remove the surplus. Return a summary, and the note on how to undo both."""
-        # Imported late, so that `--help` does not load zmq.
-        from dws.bulk.claim import earlier_run
-        from dws.bulk.executor import execute
-        from dws.bulk.mirror import Mirror
-
         change, info = BulkChange("put", (self.prefix,), tuple(arguments)), dict[str, object]()
         sizes = (it.size for it in self.plan if not _looks_same(self.kept.get(it.name), it))
         plan: Mirror = Mirror(

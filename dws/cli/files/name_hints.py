@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -12,17 +12,15 @@ from dws.cli.session import Session
 from dws.errors import BadName, DwsError, NotFound
 from dws.primitives.printable import shell_word
 from dws.protocol.names import folders_above, name_error
+from dws.sdk.client import Client
 from dws.settings.moments import moment_text
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 #: The most names, and the most folders above each, for which a hint looks something up.
 _LOOKUPS_MAX: Final = 10
 _WILDCARD: Final = re.compile(r"[*?]")
 
 
-def is_folder(client: "Client", name: str) -> bool:
+def is_folder(client: Client, name: str) -> bool:
     prefix = name.removesuffix("/") + "/"
     return not name_error(prefix + "-") and bool(client.listing(prefix, limit=1).records)
 
@@ -35,7 +33,7 @@ def check_names(session: Session, names: Sequence[str], recursive: bool) -> None
             raise BadName(output.printable(_folder_text(session, name)))
 
 
-def report_missing(session: Session, client: "Client", names: Sequence[str]) -> int:
+def report_missing(session: Session, client: Client, names: Sequence[str]) -> int:
     """Print an error for each name that is not a page, and return the exit code."""
     for name in names[:_LOOKUPS_MAX]:
         text = advice(session, client, name, may_be_folder=True)
@@ -45,12 +43,12 @@ def report_missing(session: Session, client: "Client", names: Sequence[str]) -> 
     return exits.NOT_FOUND if names else exits.OK
 
 
-def nothing_found(session: Session, client: "Client", prefixes: Sequence[str]) -> NotFound:
+def nothing_found(session: Session, client: Client, prefixes: Sequence[str]) -> NotFound:
     text = f"no files found under {', '.join(prefixes)}; {advice(session, client, prefixes[0])}"
     return exits.ExplainedNotFound(output.printable(text))
 
 
-def advice(session: Session, client: "Client", name: str, *, may_be_folder: bool = False) -> str:
+def advice(session: Session, client: Client, name: str, *, may_be_folder: bool = False) -> str:
     """Return what to run instead of the current command, which has found nothing under `name`."""
     try:
         return _look_up_advice(session, client, name, may_be_folder)
@@ -58,7 +56,7 @@ def advice(session: Session, client: "Client", name: str, *, may_be_folder: bool
         return f"could not look for similar names: {error}"  # This must not change the exit code.
 
 
-def _look_up_advice(session: Session, client: "Client", name: str, may_be_folder: bool) -> str:
+def _look_up_advice(session: Session, client: Client, name: str, may_be_folder: bool) -> str:
     context = click.get_current_context()
     if name != "/" and name.endswith("/") and any(client.stat([name[:-1]])):
         return f"{name[:-1]} is a file, so leave out the final slash"

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from functools import cached_property, partial
 from pathlib import Path
 from posixpath import basename, splitext
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import click
 
@@ -23,13 +23,11 @@ from dws.errors import DwsError, ErrorReason
 from dws.hazards import Hazard, Unsafe
 from dws.primitives.printable import shell_word
 from dws.protocol.names import check_name
+from dws.sdk.client import Client
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 from dws.sdk.inputs.file_scan import folder_name
 from dws.sdk.inputs.local_names import composed
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
-    from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig
 
 #: How long an optional lookup waits. A dry run also works without a cluster.
 LOOKUP_TIMEOUT_S: Final = 3.0
@@ -44,17 +42,17 @@ class Connection:
         self.session, self.dry_run = session, dry_run
 
     @cached_property
-    def config(self) -> "ClusterConfig | None":
+    def config(self) -> ClusterConfig | None:
         return self.look_up(lambda client: client.internal.config())
 
     @cached_property
-    def client(self) -> "Client":
+    def client(self) -> Client:
         timeout_s = self.session.timeout_s or (LOOKUP_TIMEOUT_S if self.dry_run else PUT_TIMEOUT_S)
         client = self.session.client(timeout_s=timeout_s)
         click.get_current_context().call_on_close(client.close)
         return client
 
-    def look_up(self, ask: Callable[["Client"], _Answer]) -> _Answer | None:
+    def look_up(self, ask: Callable[[Client], _Answer]) -> _Answer | None:
         """Ask the cluster before the upload. A dry run also works without a cluster, and then gets None."""
         try:
             return ask(self.client)
@@ -148,7 +146,7 @@ def check_stray_sources(paths: Sequence[str], exclude: Sequence[str]) -> None:
         raise _unclear(text, f"{remedy}, or omit an --exclude that names no source", alike)
 
 
-def warn_of_clash(client: "Client", target: str) -> None:
+def warn_of_clash(client: Client, target: str) -> None:
     """After an upload, warn if its target is both a file and a folder. Errors become warnings."""
     name = target.rstrip("/")
     try:
@@ -158,7 +156,7 @@ def warn_of_clash(client: "Client", target: str) -> None:
         output.warn_of_each([f"could not check whether {name} is both a file and a folder: {error}"])
 
 
-def _stored_as(name: str, client: "Client") -> tuple[bool, bool]:
+def _stored_as(name: str, client: Client) -> tuple[bool, bool]:
     """Return whether a file and whether a folder of this name exists."""
     is_bucket = name.count("/") == 1 and name[1:] in client.internal.config().buckets
     return any(client.stat([name])), is_bucket or is_folder(client, name)

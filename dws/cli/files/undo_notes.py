@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from itertools import islice
 from math import inf
 from posixpath import commonpath
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dws.access.exposure import guarded_prefix
 from dws.bulk.record import BulkChange, Busy
@@ -18,12 +18,11 @@ from dws.primitives.units import period_text
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Versions, View
 from dws.protocol.names import is_below, site_of
+from dws.sdk.client import Client, calls_of
+from dws.sdk.paging import versions_of
 from dws.settings.moments import moment_text
 from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
 from dws.tenancy.records import ENABLED
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 #: The most `dws undo` commands in a note. More names than that are undone through their common folder.
 _COMMANDS_MAX: Final = 3
@@ -66,7 +65,7 @@ class UndoNote(NamedTuple):
 
 
 def prepare_note(
-    session: Session, client: "Client", targets: Sequence[str], names: Iterable[str],
+    session: Session, client: Client, targets: Sequence[str], names: Iterable[str],
     earlier: BulkChange | None = None,
 ) -> UndoNote:  # fmt: skip
     """Return the note for removing `names`, which the user selected as `targets`. Call it before the removal.
@@ -114,11 +113,8 @@ def prepare_note(
     return UndoNote(commands, keep_s, lines)
 
 
-def _has_newer_pages(client: "Client", change: BulkChange) -> bool:
+def _has_newer_pages(client: Client, change: BulkChange) -> bool:
     """Return True if pages were stored since a removal began. An undo to its start would lack them."""
-    from dws.sdk.client import calls_of
-    from dws.sdk.paging import versions_of
-
     requests = (Versions(it, View.CHANGED, LIST_MAX_ENTRIES, at=change.started_at) for it in change.folders)
     replies = (reply for request in requests for reply in versions_of(calls_of(client), request))
     return any(page.current for reply in replies for page in reply.versions)

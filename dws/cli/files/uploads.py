@@ -8,13 +8,15 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from dws.access.exposure import can_protect
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
+from dws.bulk.review import FileChange
+from dws.bulk.uploads import check_patterns, hidden_files
 from dws.cli import exits, output, prompts, times, trees, windows
 from dws.cli.files import mirror, put_target
 from dws.cli.files.undo_notes import UndoNote
@@ -33,15 +35,14 @@ from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
+from dws.sdk.calls import ClientCalls
+from dws.sdk.client import Client, Progress, page_calls
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, scan, with_page_names
 from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
+from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig, top_folder
-
-if TYPE_CHECKING:
-    from dws.bulk.review import FileChange
-    from dws.sdk.client import Client, Progress
 
 #: The options that select which files of a directory are uploaded.
 tree_options = stacked(
@@ -137,11 +138,6 @@ def put(
     _headers files, which can set Basic-Auth passwords, are stored first and removed last. If the upload takes
     a password off some files, those are replaced or removed first, so their old content is never public.
     """
-    # Imported late, so that `--help` does not load zmq.
-    from dws.bulk.review import FileChange
-    from dws.bulk.uploads import check_patterns, hidden_files
-    from dws.sdk.client import page_calls
-
     if no_hidden and include_hidden:
         raise click.UsageError("use only one of --no-hidden and --include-hidden")
     paths = tuple(windows.expand_wildcards(paths))
@@ -258,17 +254,15 @@ def _configs_above(
     return configs
 
 
-def _review(session: Session, change: "FileChange", origins: Mapping[str, str]) -> None:
+def _review(session: Session, change: FileChange, origins: Mapping[str, str]) -> None:
     """Raise Unsafe unless the user accepts each hazard. `origins` has the local path of each page."""
-    from dws.sdk.transport.thread_runner import complete
-
     findings = list(_findings(session, change, origins))
     if change.config:  # a dry run also works without a cluster
         complete(change.review())
     output.warn_of_each(map(site_checks.line_of, findings))
 
 
-def _findings(session: Session, change: "FileChange", origins: Mapping[str, str]) -> Iterator[Finding]:
+def _findings(session: Session, change: FileChange, origins: Mapping[str, str]) -> Iterator[Finding]:
     """Yield the rules and the scripts that will have no effect for visitors."""
     config = change.config or ClusterConfig()
     sites = site_checks.sites_of(config, session.settings.get("sites"))
@@ -286,7 +280,7 @@ def _findings(session: Session, change: "FileChange", origins: Mapping[str, str]
 
 
 def _store(
-    client: "Client", plan: Sequence[PlannedFile], condition: int | None, options: dict[str, Any],
+    client: Client, plan: Sequence[PlannedFile], condition: int | None, options: dict[str, Any],
     written: WrittenFiles, check: Callable[[], None],
 ) -> dict[str, Any]:  # fmt: skip
     if len(plan) == 1:
@@ -297,7 +291,7 @@ def _store(
 
 
 def _put_one(
-    client: "Client", name: str, source: Any, condition: int | None, options: dict[str, Any],
+    client: Client, name: str, source: Any, condition: int | None, options: dict[str, Any],
     written: WrittenFiles,
 ) -> dict[str, Any]:  # fmt: skip
     """Upload one page from a file or stream, and return the result, including the page's new version."""
@@ -311,21 +305,17 @@ def _put_one(
 
 
 def _put_many(
-    client: "Client", plan: Sequence[PlannedFile], options: dict[str, Any], written: WrittenFiles,
+    client: Client, plan: Sequence[PlannedFile], options: dict[str, Any], written: WrittenFiles,
     check: Callable[[], None],
 ) -> dict[str, Any]:  # fmt: skip
     """Upload many files in concurrent batches.
 
     Each batch is atomic, but the whole upload is not. After a failure, a warning says how many were stored.
     """
-    from dws.sdk.calls import ClientCalls
-    from dws.sdk.client import page_calls
-    from dws.sdk.transport.thread_runner import complete
-
     # `ClientCalls` does not repeat the review.
     calls, stored = page_calls(client).internal.sibling(ClientCalls), 0
 
-    def progress(update: "Progress") -> None:
+    def progress(update: Progress) -> None:
         nonlocal stored
         stored = update.pages_done
         bar(update)
@@ -366,9 +356,6 @@ def _put_stdin(
     session: Session, target: put_target.Connection, name: str, condition: int | None,
     options: dict[str, Any], consent: Consent,
 ) -> None:  # fmt: skip
-    from dws.bulk.review import FileChange
-    from dws.sdk.client import page_calls
-
     if name.endswith("/"):
         raise click.UsageError("- (standard input) requires a full file name: --to /name")
     check_name(name)

@@ -4,7 +4,7 @@ import shlex
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -19,15 +19,12 @@ from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.tenancy.revocation import revoke
 from dws.cli.times import keep_seconds
 from dws.errors import NotFound, Refused
+from dws.sdk.client import Client
+from dws.sdk.config_calls import Credentials, amend_access_key
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, view_of
+from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, AccessKey, view_of
 from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
-    from dws.sdk.config_calls import Credentials
-    from dws.tenancy.records import AccessKey
 
 _grant_option = partial(click.option, metavar="PREFIX", type=windows.page_prefix, multiple=True)
 _grant_options = stacked(
@@ -160,7 +157,7 @@ def _is_zip(path: str) -> bool:
     return path.lower().endswith(".zip") or (Path(path).is_file() and is_zipfile(path))
 
 
-def print_credentials(made: "Credentials") -> None:
+def print_credentials(made: Credentials) -> None:
     """Print a new access key as variables for a shell."""
     output.data(f"AWS_ACCESS_KEY_ID={shlex.quote(made.key.id)}")
     output.data(f"AWS_SECRET_ACCESS_KEY={shlex.quote(made.secret)}")
@@ -209,7 +206,7 @@ def unrestrict(session: Session, /, name: str) -> None:
     output.say(f"the access key {key.name} has {extent} grants: {output.printable(key.grants_text)}")
 
 
-def _kept_restrictions(client: "Client", name: str) -> tuple[Restriction, ...]:
+def _kept_restrictions(client: Client, name: str) -> tuple[Restriction, ...]:
     """Return the restrictions that `unrestrict` leaves. Raises Refused if the key never had others."""
     key = next((it.key for it in client.access_keys() if it.key.name == name and not it.key.revoked_at), None)
     if key and key.withheld and not (key.restriction_text or key.is_unrestricted):
@@ -220,22 +217,20 @@ def _kept_restrictions(client: "Client", name: str) -> tuple[Restriction, ...]:
     return key.basic_restrictions if key else ()
 
 
-def _amend(client: "Client", name: str, detail: str, **changes: object) -> "AccessKey":
-    from dws.sdk.config_calls import amend_access_key  # loaded on demand, so that --help starts faster
-
+def _amend(client: Client, name: str, detail: str, **changes: object) -> AccessKey:
     return client.internal.run(amend_access_key, name, changes, detail)
 
 
 access_key.add_command(revoke)
 
 
-def _grants_text(key: "AccessKey", config: ClusterConfig) -> str:
+def _grants_text(key: AccessKey, config: ClusterConfig) -> str:
     owner = Principal.of_key(FrontEnd.HTTP, key)
     ended = ", ".join(it for it in owner.folders(Action.READ, Action.DEPLOY) if has_ended(owner, it, config))
     return f"{key.grants_text} (ended when the bucket was removed: {ended})" if ended else key.grants_text
 
 
-def _warn_of_buckets(session: Session, client: "Client", owner: Principal) -> None:
+def _warn_of_buckets(session: Session, client: Client, owner: Principal) -> None:
     """Warn of each grant for a missing bucket, and of each bucket in which --no-delete protects nothing.
 
     A missing bucket may be a typo, or become a public folder later.
@@ -261,7 +256,7 @@ def _warn_of_buckets(session: Session, client: "Client", owner: Principal) -> No
                 )
 
 
-def _expiry_text(key: "AccessKey") -> str:
+def _expiry_text(key: AccessKey) -> str:
     if key.revoked_at:
         return "revoked"
     if key.why_invalid(time.time()):

@@ -4,6 +4,7 @@ import os
 
 import click
 
+from dws.apps.groups import GroupEditor
 from dws.cli import output, windows
 from dws.cli.session import Decorator, Session, client_command, client_options, pass_session
 from dws.cli.tenancy.group_options import hash_by_option
@@ -62,8 +63,6 @@ def add(session: Session, /, prefix: str, groups: tuple[str, ...], hash_by: str 
 
     Each takes over its share of the accounts at once. They get 503 until the group runs.
     """
-    from dws.apps.groups import GroupEditor
-
     with session.client() as client:
         app = GroupEditor(client, prefix).add(set(groups), hash_by or "")
     output.say(f"the accounts of {prefix} now belong to {', '.join(app.groups)}")
@@ -77,8 +76,6 @@ def add(session: Session, /, prefix: str, groups: tuple[str, ...], hash_by: str 
 @pass_session
 def rm(session: Session, /, prefix: str, groups: tuple[str, ...]) -> None:
     """Remove stopped groups, and give their accounts to the other groups."""
-    from dws.apps.groups import GroupEditor
-
     with session.client() as client:
         left = ", ".join(GroupEditor(client, prefix).remove(set(groups)).groups)
     output.say(f"the accounts of {prefix} now belong to {left}" if left else f"{prefix} has no groups now")
@@ -97,8 +94,6 @@ Examples:
 @client_command
 def which(session: Session, /, prefix: str, accounts: tuple[str, ...], without: tuple[str, ...]) -> None:
     """Show the group that owns each account."""
-    from dws.apps.groups import GroupEditor
-
     if not all(accounts):
         raise click.UsageError("an empty account has no group: any process may get such a request")
     with session.client() as client:

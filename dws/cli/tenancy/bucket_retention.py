@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 from math import ceil, inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from msgspec import Struct
@@ -16,14 +16,12 @@ from dws.errors import BadRequest, ErrorReason, Refused
 from dws.hazards import Hazard, Unsafe
 from dws.primitives.units import is_off, period_text
 from dws.protocol.messages import COMPLIANCE
+from dws.sdk.client import Client
+from dws.sdk.config_calls import BucketInfo
 from dws.settings.moments import moment_text
 from dws.tenancy import bucket_history
 from dws.tenancy.bucket_history import HistoryChange, check_prefix, prefix_problem
 from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockLimits, LockSettings
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
-    from dws.sdk.config_calls import BucketInfo
 
 #: Backslashes, patterns, and spaces or quotes at either end. Page names may have them, but rarely do.
 _MISTYPED: Final = re.compile(r"""[\\?{\[]|^[\s^"'“]|\s$""")
@@ -107,7 +105,7 @@ class RetentionFlags(Struct, frozen=True):
         return {field: age_s for field, age_s in given.items() if age_s is not None}
 
 
-def change_for(flags: RetentionFlags, info: "BucketInfo") -> HistoryChange:
+def change_for(flags: RetentionFlags, info: BucketInfo) -> HistoryChange:
     """Return what the flags change in a bucket. Raise a DwsError if that is invalid or has no effect."""
     bucket = settings_of(info)
     lock = flags.retention
@@ -177,7 +175,7 @@ def _check_not_overridden(rules: list[LifecycleRule], flags: RetentionFlags) -> 
             )
 
 
-def check_prefix_matches(client: "Client", flags: RetentionFlags, name: str) -> None:
+def check_prefix_matches(client: Client, flags: RetentionFlags, name: str) -> None:
     """Warn if no page matches the prefix of a new rule. Raise BadRequest if it also looks mistyped."""
     if not (flags.prefix and any(flags.ages.values())):
         return
@@ -194,7 +192,7 @@ def check_prefix_matches(client: "Client", flags: RetentionFlags, name: str) -> 
     output.warn(f"{problem} yet")
 
 
-def confirm_purge(client: "Client", name: str, history_s: float | None, *, yes: bool) -> bool:
+def confirm_purge(client: Client, name: str, history_s: float | None, *, yes: bool) -> bool:
     """Say what a shorter history would purge, and return False if the user declines."""
     versions, size_bytes = (0, 0) if history_s is None else _at_risk(client, name, history_s)
     if not versions:
@@ -207,7 +205,7 @@ def confirm_purge(client: "Client", name: str, history_s: float | None, *, yes: 
     return yes or prompts.confirm(f"shorten the history of {name}?")
 
 
-def _at_risk(client: "Client", name: str, history_s: float) -> tuple[int, int]:
+def _at_risk(client: Client, name: str, history_s: float) -> tuple[int, int]:
     """Return the number and size of the kept versions whose history period would become shorter."""
     if history_s >= client.history_policy(ROOT if name == ROOT else f"/{name}/").keep_s:
         return 0, 0
@@ -221,20 +219,20 @@ def _at_risk(client: "Client", name: str, history_s: float) -> tuple[int, int]:
     return max(0, status.kept_versions - versions), max(0, status.kept_bytes - size_bytes)
 
 
-def _all_kept(infos: "list[BucketInfo]") -> tuple[int, int]:
+def _all_kept(infos: list[BucketInfo]) -> tuple[int, int]:
     """Return the number and size of the versions that these buckets and their removed predecessors keep."""
     versions = sum(it.kept_versions + it.inherited_versions for it in infos)
     return versions, sum(it.kept_bytes + it.inherited_bytes for it in infos)
 
 
-def confirm_lasting(flags: RetentionFlags, info: "BucketInfo", *, yes: bool) -> bool:
+def confirm_lasting(flags: RetentionFlags, info: BucketInfo, *, yes: bool) -> bool:
     """Warn of settings whose effects cannot be reversed. On a terminal, return False if the user declines."""
     warnings = list(_lasting_effects(flags, info))
     output.warn_of_each(warnings)
     return yes or not warnings or not prompts.has_terminal() or prompts.confirm(f"change {info.name}?")
 
 
-def _lasting_effects(flags: RetentionFlags, info: "BucketInfo") -> Iterator[str]:
+def _lasting_effects(flags: RetentionFlags, info: BucketInfo) -> Iterator[str]:
     if flags.object_lock and info.history.object_lock is None:
         yield "Object Lock cannot be turned off again, and the bucket's versioning can never be suspended"
     elif flags.versioning and not info.history.versioning:
@@ -251,12 +249,12 @@ def _retention_text(lock: LockSettings) -> str:
     return output.counted(years, "year") if years else period_text(lock.retain_s)
 
 
-def history_text(info: "BucketInfo") -> str:
+def history_text(info: BucketInfo) -> str:
     keep_s = info.history.keep_s
     return "forever" if keep_s == inf else period_text(keep_s) if keep_s else "off"
 
 
-def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
+def s3_settings(info: BucketInfo) -> Iterator[tuple[str, str]]:
     """Yield a label and a text for the bucket's versioning, its Object Lock and each lifecycle rule."""
     if info.history.versioning:
         yield "versioning", info.history.versioning
@@ -277,7 +275,7 @@ def s3_settings(info: "BucketInfo") -> Iterator[tuple[str, str]]:
         yield "lifecycle", f"/{info.name}/{_rule_text(rule)}{notes}"
 
 
-def settings_of(info: "BucketInfo") -> Bucket:
+def settings_of(info: BucketInfo) -> Bucket:
     return info.settings or Bucket(info.name)
 
 

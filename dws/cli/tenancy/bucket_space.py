@@ -1,21 +1,19 @@
 """The `dws bucket` commands that free the space of unfinished uploads and of earlier releases."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import asdict
 
+from dws.bulk import unfinished_uploads
+from dws.bulk.unfinished_uploads import UnfinishedUpload, list_uploads
 from dws.cli import exits, output, prompts, times
 from dws.cli.history_text import first_lines
 from dws.cli.session import Session, client_command
+from dws.sdk.client import Client
 from dws.tenancy.history import purge_command
 from dws.tenancy.space import breakdown_text
 from dws.tenancy.validation import checked_bucket
-
-if TYPE_CHECKING:
-    from dws.bulk.unfinished_uploads import UnfinishedUpload
-    from dws.sdk.client import Client
 
 _older_than_option = click.option(
     "--older-than", "idle_s", metavar="TIME", type=times.keep_seconds,
@@ -70,9 +68,6 @@ def abort_uploads(
     if an upload was active in the last hour, because its client would have to start again. To abort such
     uploads automatically, use `dws bucket set --abort-uploads`.
     """
-    # Imported late, so that `--help` does not load the client.
-    from dws.bulk import unfinished_uploads
-
     with session.client() as client:
         found = _find_uploads(client, name, idle_s, upload_ids)
         running = [it for it in found if it.may_be_running]
@@ -93,11 +88,9 @@ def abort_uploads(
 
 
 def _find_uploads(
-    client: "Client", name: str | None, idle_s: float | None, upload_ids: Sequence[str] = ()
-) -> "list[UnfinishedUpload]":
+    client: Client, name: str | None, idle_s: float | None, upload_ids: Sequence[str] = ()
+) -> list[UnfinishedUpload]:
     """Return the selected uploads. Raises NotFound for an unknown bucket or id."""
-    from dws.bulk.unfinished_uploads import list_uploads
-
     bucket = None if name is None else checked_bucket(name)
     found = client.internal.run(list_uploads, bucket)
     if bucket and not found:
@@ -107,11 +100,11 @@ def _find_uploads(
     return [it for it in found if it.idle_s >= (idle_s or 0) and (not upload_ids or it.id in upload_ids)]
 
 
-def _upload_json(upload: "UnfinishedUpload") -> dict[str, object]:
+def _upload_json(upload: UnfinishedUpload) -> dict[str, object]:
     return asdict(upload) | {"may_be_running": upload.may_be_running}
 
 
-def _upload_lines(found: "list[UnfinishedUpload]") -> list[str]:
+def _upload_lines(found: list[UnfinishedUpload]) -> list[str]:
     lines = (
         f"{it.bucket}/{it.key or it.id}: {output.bytes_text(it.size_bytes)},"
         f" idle for {output.duration_text(it.idle_s)}"
@@ -120,7 +113,7 @@ def _upload_lines(found: "list[UnfinishedUpload]") -> list[str]:
     return first_lines(lines, len(found))
 
 
-def _amount(found: "list[UnfinishedUpload]") -> str:
+def _amount(found: list[UnfinishedUpload]) -> str:
     return f"{output.counted(len(found), 'upload')} ({output.bytes_text(sum(it.size_bytes for it in found))})"
 
 
@@ -136,7 +129,7 @@ def prune_releases(session: Session, /, name: str, dry_run: bool, yes: bool) -> 
     earlier release open can no longer load its files. To keep fewer releases from now on, use
     `dws deploy --keep`.
     """
-    # Imported late, so that `--help` does not load the client.
+    # Imported late, because the other bucket commands need none of it.
     from dws.deploy.site import earlier_releases, remove_releases
 
     with session.client() as client:

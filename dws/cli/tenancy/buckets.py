@@ -3,35 +3,36 @@
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import click
 from msgspec.structs import asdict, replace
 
 from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.public_access import PublicAccess
 from dws.cli import exits, output, prompts, times, windows
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention, bucket_space
+from dws.cli.tenancy.bucket_removal import remove_with_contents
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
 from dws.primitives.units import is_off
 from dws.protocol.messages import ConfirmFolder
 from dws.protocol.names import checked_site
+from dws.sdk import bucket_reuse
+from dws.sdk.audited import log_if_possible
+from dws.sdk.client import Client
+from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import top_folder
 from dws.tenancy.history import purge_command
-from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.passwords import PasswordInfo
+from dws.tenancy.records import ROOT, AccessKey, Bucket
 from dws.tenancy.space import breakdown_text, remedy_of, sizes_of
 from dws.tenancy.validation import checked_bucket
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
-    from dws.sdk.config_calls import BucketInfo
-    from dws.tenancy.passwords import PasswordInfo
-    from dws.tenancy.records import AccessKey
 
 _Item = TypeVar("_Item")
 
@@ -295,9 +296,6 @@ def rm(session: Session, /, name: str, recursive: bool, dry_run: bool, yes: bool
     its history. `dws bucket reopen` brings the bucket back.
     """
     if recursive:
-        # Imported late, so that `--help` does not load the client.
-        from dws.cli.tenancy.bucket_removal import remove_with_contents
-
         return remove_with_contents(session, name, yes=yes, dry_run=dry_run)
     if dry_run:
         raise click.UsageError("--dry-run requires -r")
@@ -325,8 +323,6 @@ def confirm(session: Session, /, name: str) -> None:
     that reach it. Run it on a host. The first confirmation also accepts all admin keys, which then reach
     even closed folders through the console and `--gateway`.
     """
-    from dws.sdk.audited import log_if_possible  # imported late, so that `--help` stays quick
-
     with session.client() as client:
         info = client.bucket(name)
         client.internal.run(lambda calls: calls.internal.call(ConfirmFolder(_folder(info))))
@@ -371,9 +367,6 @@ def allow_app(session: Session, /, prefix: str) -> None:
     Removing a bucket closes the prefixes of its apps and proxies, so that none of them can answer for the
     next customer. Uninstall the old app first, because dws cannot tell it from a new one.
     """
-    # Imported late, so that `--help` does not load the client.
-    from dws.sdk import bucket_reuse
-
     prefix = f"{checked_site(prefix)}/"
     with session.client() as client:
         client.internal.run(bucket_reuse.allow_app, prefix)
@@ -384,7 +377,7 @@ for _command in (bucket_space.uploads, bucket_space.abort_uploads, bucket_space.
     bucket.add_command(_command)
 
 
-def _settings_in_use(client: "Client", name: str) -> Bucket:
+def _settings_in_use(client: Client, name: str) -> Bucket:
     """Return the settings of a bucket or of a folder with pages, and otherwise empty ones."""
     try:
         return settings_of(client.bucket(name))
@@ -392,7 +385,7 @@ def _settings_in_use(client: "Client", name: str) -> Bucket:
         return Bucket(name)
 
 
-def _keys_granted(client: "Client", bucket: Bucket) -> str:
+def _keys_granted(client: Client, bucket: Bucket) -> str:
     """Return the names of the valid keys that have a grant for this bucket in particular."""
     keys = _valid_keys(client)
     return ", ".join(key.name for key in keys if is_owner(Principal.of_key(FrontEnd.S3, key), bucket))
@@ -404,7 +397,7 @@ def _visibility(public: bool, private: bool) -> bool | None:
     return public if public or private else None
 
 
-def _print_settings(session: Session, client: "Client", name: str, shows_site: bool) -> None:
+def _print_settings(session: Session, client: Client, name: str, shows_site: bool) -> None:
     info = client.bucket(name)
     if session.json:
         output.emit_json(_document(info, _valid_keys(client)))
@@ -442,7 +435,7 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
         )
 
 
-def _valid_keys(client: "Client") -> "list[AccessKey]":
+def _valid_keys(client: Client) -> list[AccessKey]:
     return [info.key for info in client.access_keys() if info.is_valid]
 
 
@@ -455,48 +448,48 @@ def _by_bucket(items: list[_Item], folders_of: Callable[[_Item], list[str]]) -> 
     return lambda name: [items[index] for index in sorted(indexes[name] | indexes[""])]
 
 
-def _has_grant(key: "AccessKey", info: "BucketInfo", *actions: Action) -> bool:
+def _has_grant(key: AccessKey, info: BucketInfo, *actions: Action) -> bool:
     owner = Principal.of_key(FrontEnd.S3, key)
     is_in_force = owner.issued_at >= settings_of(info).grants_since
     return (is_in_force and owner.has_grant_in(info.name, *actions)) or owner.folders(*actions) == [ROOT]
 
 
-def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
+def _reading_keys(info: BucketInfo, keys: list[AccessKey]) -> list[str]:
     return [key.name for key in keys if _has_grant(key, info, Action.READ)]
 
 
-def _is_removed(info: "BucketInfo") -> bool:
+def _is_removed(info: BucketInfo) -> bool:
     return bool(info.settings and info.settings.removed_at and info.kept_versions and not info.pages)
 
 
-def _file_and_release_cells(info: "BucketInfo") -> tuple[str, str]:
+def _file_and_release_cells(info: BucketInfo) -> tuple[str, str]:
     return output.bytes_text(info.space.file_bytes), output.bytes_text(info.space.release_bytes or 0)
 
 
-def _quota_text(info: "BucketInfo") -> str:
+def _quota_text(info: BucketInfo) -> str:
     return output.bytes_text(info.quota_bytes) if info.quota_bytes else "-"
 
 
-def _published_text(info: "BucketInfo") -> str:
+def _published_text(info: BucketInfo) -> str:
     redirects = (f"{domain.host} (redirect)" for domain in info.redirects)
     return ", ".join([*info.published_at, *redirects]) if info.published_at else ""
 
 
-def _folder(info: "BucketInfo") -> str:
+def _folder(info: BucketInfo) -> str:
     return ROOT if info.name == ROOT else f"/{info.name}/"
 
 
-def _anyone(folder: str, passwords: "list[PasswordInfo]") -> str:
+def _anyone(folder: str, passwords: list[PasswordInfo]) -> str:
     is_protected = any(folder.startswith(it.prefix) and not it.previews for it in passwords)
     return "anyone with the password" if is_protected else "anyone"
 
 
-def _password_texts(info: "BucketInfo", passwords: "list[PasswordInfo]") -> list[str]:
+def _password_texts(info: BucketInfo, passwords: list[PasswordInfo]) -> list[str]:
     own = (it for it in passwords if it.prefix.startswith(f"/{info.name}/"))
     return sorted({f"a password protects {'the previews of ' * it.previews}{it.prefix}" for it in own})
 
 
-def _readers_text(info: "BucketInfo", keys: "list[AccessKey]", passwords: "list[PasswordInfo]") -> str:
+def _readers_text(info: BucketInfo, keys: list[AccessKey], passwords: list[PasswordInfo]) -> str:
     anyone = _anyone(_folder(info), passwords)
     partial = [it for it in passwords if it.prefix != _folder(info) and not it.previews]
     notes = _listing_texts(info) + _password_texts(info, partial)
@@ -508,15 +501,13 @@ def _readers_text(info: "BucketInfo", keys: "list[AccessKey]", passwords: "list[
     return "; ".join(parts + notes) or "nobody yet"
 
 
-def _public_parts(info: "BucketInfo") -> list[str]:
-    from dws.access.public_access import PublicAccess
-
+def _public_parts(info: BucketInfo) -> list[str]:
     return [f"/{info.name}/{it}" for it in PublicAccess.of_policy(settings_of(info)).resources]
 
 
-def _listing_texts(info: "BucketInfo") -> list[str]:
+def _listing_texts(info: BucketInfo) -> list[str]:
     return [f"anyone can list /{info.name}/{prefix}*" for prefix in settings_of(info).listable_prefixes]
 
 
-def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
+def _document(info: BucketInfo, keys: list[AccessKey]) -> dict[str, object]:
     return info.document | {"readers": _reading_keys(info, keys), "removed": _is_removed(info)}

@@ -1,7 +1,7 @@
 """The `dws domain` commands, which publish a prefix on a host name or redirect a host name."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -11,15 +11,12 @@ from dws.cli.tenancy.certificates import certificate_option, explain_certificate
 from dws.cli.times import keep_seconds
 from dws.primitives.plurals import counted
 from dws.primitives.units import is_off
+from dws.sdk.client import Client
+from dws.sdk.password_review import covers_anything
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import DOMAINS, PROXIES, view_of
+from dws.tenancy.records import DOMAINS, PROXIES, Domain, Proxy, view_of
 from dws.tenancy.validation import checked_host, unicode_host
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
-    from dws.tenancy.records import Domain, Proxy
-
 
 _alias_option = click.option(
     "--alias", "aliases", metavar="HOST", multiple=True,
@@ -74,9 +71,6 @@ def add(
 
     The command refuses to publish secrets, hidden files, `/`, or a whole private bucket with no home page.
     """
-    # Imported late, so that `--help` does not load the client.
-    from dws.sdk.password_review import covers_anything
-
     if bool(to) + bool(redirect_to) + previews != 1:
         raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")
     with session.client() as client:
@@ -189,16 +183,16 @@ def rm(session: Session, /, host: str, allow_public: bool) -> None:
             output.say(output.printable(f"removed the proxy {proxy.name}"))
 
 
-def _proxies(client: "Client") -> "dict[str, list[Proxy]]":
+def _proxies(client: Client) -> dict[str, list[Proxy]]:
     return ClusterConfig([*client.list(DOMAINS), *client.list(PROXIES)]).proxies
 
 
-def _host_text(domain: "Domain") -> str:
+def _host_text(domain: Domain) -> str:
     readable = unicode_host(domain.host)
     return output.printable(domain.host if readable == domain.host else f"{readable} ({domain.host})")
 
 
-def _target_text(domain: "Domain", proxies: "Sequence[Proxy]" = ()) -> str:
+def _target_text(domain: Domain, proxies: Sequence[Proxy] = ()) -> str:
     own = f"redirects to {domain.redirect_to}" if domain.redirect_to else f"serves {domain.target}"
     passed = [
         f"passes {it.path or 'all paths'} to {', '.join(up.label for up in it.upstreams)}"
@@ -210,5 +204,5 @@ def _target_text(domain: "Domain", proxies: "Sequence[Proxy]" = ()) -> str:
     return "; ".join(parts + [f"also as {unicode_host(it)}" for it in domain.aliases])
 
 
-def _hsts_text(domain: "Domain") -> str:
+def _hsts_text(domain: Domain) -> str:
     return output.duration_text(domain.hsts_s).removesuffix(" 0 h") if domain.hsts_s else "off"

@@ -9,6 +9,8 @@ from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
+from dws.sdk.password_calls import new_hash
+from dws.sdk.password_review import covers_anything
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
@@ -62,9 +64,6 @@ def set_(
     from standard input. It covers the files, releases, previews, apps and proxies there, under every host
     name. No deploy or rollback changes it.
     """
-    # Imported late, so that `--help` does not load the client.
-    from dws.sdk.password_review import covers_anything
-
     check_target(prefix)
     user = checked_user(user)
     if hashed == "-":
@@ -101,8 +100,6 @@ def hash_() -> None:
 
     The password is read from a prompt, or from standard input.
     """
-    from dws.sdk.password_calls import new_hash  # imported late, so that `--help` does not load the client
-
     output.data(new_hash(_read_password("Password")))
 
 

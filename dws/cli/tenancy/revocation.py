@@ -1,23 +1,21 @@
 """The `dws access-key revoke` command, which also shows what the key has left behind."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import click
 from msgspec import to_builtins
 
+from dws.access.key_changes import ChangedRecord, KeyChanges
 from dws.cli import exits, output, prompts, times
 from dws.cli.history_text import command_text
 from dws.cli.key_check import is_rejected
 from dws.cli.session import Session, client_command
 from dws.errors import DwsError, NotAllowed, OutcomeUnknown
+from dws.sdk.client import Client
+from dws.sdk.revocation import changes_by_key, revoke_descendants
 from dws.tenancy.audit import AuditEntry, time_text
 from dws.tenancy.records import token_of
 from dws.tenancy.validation import checked_key_name
-
-if TYPE_CHECKING:
-    from dws.access.key_changes import ChangedRecord, KeyChanges
-    from dws.sdk.client import Client
 
 
 @click.command(
@@ -47,8 +45,6 @@ def revoke(
     It then lists the keys and the settings that this key made or changed, directly or through those keys,
     with the command that reverses each. Run it again to see what is left.
     """
-    from dws.sdk.revocation import changes_by_key, revoke_descendants  # loaded on demand, for a faster start
-
     name, revoked = checked_key_name(name), list[str]()
 
     def note(key: str) -> None:
@@ -90,14 +86,14 @@ def revoke(
     return exits.FAILED if is_unfinished else exits.OK
 
 
-def _own_key(session: Session, client: "Client") -> str:
+def _own_key(session: Session, client: Client) -> str:
     """Return the name of the access key with which this command is signed in, or ""."""
     keys = (it.key for it in client.access_keys()) if session.gateway else ()
     used = (it.name for it in keys if not it.revoked_at and session.token.startswith(token_of(it.id, "")))
     return next(used, "")
 
 
-def _revoke_own_key(session: Session, client: "Client", name: str) -> None:
+def _revoke_own_key(session: Session, client: Client, name: str) -> None:
     try:
         client.revoke_access_key(name)
     except (NotAllowed, OutcomeUnknown):
@@ -107,7 +103,7 @@ def _revoke_own_key(session: Session, client: "Client", name: str) -> None:
     client.internal.set_exit_hook(None)  # the check of the other hosts would need the key
 
 
-def _show(session: Session, name: str, since: float | None, changes: "KeyChanges", own: str) -> None:
+def _show(session: Session, name: str, since: float | None, changes: KeyChanges, own: str) -> None:
     lines = [*_key_lines(session, name, changes)]
     if changes.settings:
         lines.append(f"settings that {name} or its descendants changed, which `dws undo` does not reverse:")
@@ -123,14 +119,14 @@ def _show(session: Session, name: str, since: float | None, changes: "KeyChanges
         output.warn("there are too many changes to list them all; check `dws audit` and `dws access-key ls`")
 
 
-def _key_lines(session: Session, name: str, changes: "KeyChanges") -> Iterator[str]:
+def _key_lines(session: Session, name: str, changes: KeyChanges) -> Iterator[str]:
     if changes.keys:
         yield f"keys that {name} or its descendants made or changed, and that are not revoked:"
     for key in changes.keys.values():
         yield from _record_lines(session, key)
 
 
-def _record_lines(session: Session, record: "ChangedRecord") -> Iterator[str]:
+def _record_lines(session: Session, record: ChangedRecord) -> Iterator[str]:
     yield f"  {record.description}"
     changes = (("changed", it) for it in record.entries)
     for label, entry in (("before", record.before), *changes, ("later", record.after)):

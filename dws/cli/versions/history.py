@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from msgspec import Struct
@@ -20,13 +20,11 @@ from dws.protocol.namespace import RELEASES, kind_of
 from dws.protocol.releases import is_state
 from dws.protocol.version_ids import UNISSUED, own_version
 from dws.runtime.spill import Sorter, difference
+from dws.sdk.client import Client
 from dws.sdk.erase_calls import EraseReport, run_erase
 from dws.sdk.history_calls import HistoryEvent, PurgeReport, each_event, run_purge
 from dws.sdk.version_calls import find_by_id
 from dws.settings.moments import moment_text
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 _DEFAULT_LIMIT: Final = 100
 #: In a summary, a longer pause between two changes starts a new line.
@@ -86,7 +84,7 @@ def purge_versions(
     return exits.FAILED if result.locked else exits.OK
 
 
-def _number_of(client: "Client", name: str, version_id: str) -> int:
+def _number_of(client: Client, name: str, version_id: str) -> int:
     """Return the number of the version with this id. The pages of a folder can share a number."""
     found = None if name_error(name) else client.internal.run(find_by_id, name, version_id)
     if (number := found.version if found else own_version(version_id)) in (UNISSUED, NULL_VERSION):
@@ -113,7 +111,7 @@ def _preview(versions: Collection[PageVersion]) -> list[str]:
     return first_lines(lines, len(versions))
 
 
-def _remaining_text(client: "Client", name: str) -> str:
+def _remaining_text(client: Client, name: str) -> str:
     """Say which current versions a purge leaves, or return "" if there are none."""
     if not name.endswith("/") and (page := client.stat([name])[0]):
         current = format_version(page.record.version)

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from msgspec import Struct
@@ -20,11 +20,9 @@ from dws.primitives.printable import shell_word
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
+from dws.sdk.client import Client
 from dws.sdk.version_calls import find_by_id
 from dws.settings.moments import moment_text
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 _MEANINGS: Final = {
     UndoKind.RESTORE: "removed since then",
@@ -90,7 +88,7 @@ def undo(
 
 
 def _to_time(
-    session: Session, client: "Client", target: str, to: float, consent: Consent, *, yes: bool,
+    session: Session, client: Client, target: str, to: float, consent: Consent, *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     asks, plan = not (yes or dry_run), None
@@ -135,7 +133,7 @@ def _show_plan(session: Session, target: str, to: float, plan: UndoReport, *, as
 
 
 def _apply(
-    session: Session, client: "Client", target: str, to: float, shown: UndoReport | None,
+    session: Session, client: Client, target: str, to: float, shown: UndoReport | None,
     consent: Consent,
 ) -> tuple[UndoReport, UndoReport]:  # fmt: skip
     """Make the changes, and show their plan unless one was `shown`. Return that plan, and the result."""
@@ -166,7 +164,7 @@ def _apply(
 
 
 def _to_version(
-    session: Session, client: "Client", name: str, version_id: str, consent: Consent, *, yes: bool,
+    session: Session, client: Client, name: str, version_id: str, consent: Consent, *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     found, asks = client.internal.run(find_by_id, name, version_id), not (yes or dry_run)
