@@ -8,7 +8,7 @@ from typing import ParamSpec, TypeVar, cast
 
 import click
 
-from dws.cli import output
+from dws.cli import exits, output
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session
 from dws.hazards import ALLOW_SECRET, Confirm, Consent, Hazard, confirming, require_accepted
@@ -58,6 +58,13 @@ def require_terminal(what: str) -> None:
         raise click.UsageError(f"{what} needs confirmation, but stdin is not a terminal; pass --yes")
 
 
+def must_ask(what: str, *, unless: bool) -> bool:
+    """Return whether the user must confirm `what`. Raise UsageError if nobody can be asked."""
+    if not unless:
+        require_terminal(what)
+    return not unless
+
+
 def ask(question: str) -> bool:
     """Ask for a yes or no. The question starts with the address of the cluster that it concerns."""
     context = click.get_current_context(silent=True)
@@ -71,6 +78,12 @@ def confirm(question: str, if_declined: str = "nothing was changed") -> bool:
         return True
     output.say(if_declined)
     return False
+
+
+def confirm_or_exit(question: str, if_declined: str = "nothing was changed") -> None:
+    """Ask for a yes. Any other answer ends the command with exit code 1."""
+    if not confirm(question, if_declined):
+        raise click.exceptions.Exit(exits.FAILED)
 
 
 def with_consent(change: Callable[[Consent], _Result], consent: Consent, *, may_ask: bool = True) -> _Result:

@@ -226,6 +226,11 @@ class Session:
         else:
             output.data(text)
 
+    def print_json(self, document: object) -> None:
+        """Print `document` with --json, for a command whose messages go to stderr."""
+        if self.json:
+            output.emit_json(document)
+
     def print_list(
         self, documents: Iterable[object], headings: Sequence[str], rows: Iterable[Sequence[str]], empty: str
     ) -> None:

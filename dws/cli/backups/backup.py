@@ -140,8 +140,7 @@ def backup(
         open_target = partial(open_writer, target, partial(_write_key, session, client), encrypt=encrypt)
         if retention and prune_only:
             archive = stack.enter_context(open_target(only_prunes=True))
-            if not offer_takeover(client, standing_of(client, archive), take_over=take_over, yes=yes):
-                return exits.FAILED
+            offer_takeover(client, standing_of(client, archive), take_over=take_over, yes=yes)
             deleted = _prune(client, archive, retention, command, force=force_prune)
             session.print_result({"deleted": deleted}, f"deleted {output.counted(deleted, 'older backup')}")
             return exits.OK
@@ -153,8 +152,7 @@ def backup(
                 hazard = Hazard(ErrorReason.LOSS, text, remedy="use another store", option=ALLOW_LOSSES)
                 if not (allow_losses or has_backups_nearby(target)):  # A running job must not start to fail.
                     raise Unsafe([hazard])
-            if not offer_takeover(client, standing_of(client, archive), take_over=take_over, yes=yes):
-                return exits.FAILED
+            offer_takeover(client, standing_of(client, archive), take_over=take_over, yes=yes)
             with ProgressBar("backup") as bar:
                 result = back_up(
                     client, archive, bar, keep=retention, force_prune=force_prune, verify=verify,

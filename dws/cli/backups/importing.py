@@ -81,8 +81,7 @@ def import_(
         prompts.preview(session, _plan_lines(job, source, keys, log.count), asks=asks)
         if asks:
             prompts.require_terminal("the import")
-            if not prompts.confirm(f"Import from {access.endpoint or 'Amazon S3'}?"):
-                return exits.FAILED
+            prompts.confirm_or_exit(f"Import from {access.endpoint or 'Amazon S3'}?")
         if not dry_run:
             _run(job, [str(location), *filter(flags.get, flags)])
             if export is not None:
@@ -135,11 +134,8 @@ def _plan_lines(job: ImportJob, source: Source, keys: KeyChanges, omissions: int
             yield f"{verb} the access key {key.name}: {key.grants_text}"
             if key.restriction_text:
                 yield f"  {key.restriction_text}"
-    copies, free = job.capacity.copies, output.bytes_text(job.capacity.free_bytes)
-    yield (
-        f"{output.bytes_text(job.needed_bytes)} will be copied, and {free}"
-        f" fit in the cluster with {copies} {'copy' if copies == 1 else 'copies'}"
-    )
+    copies, free = output.counted(job.capacity.copies, "copy"), output.bytes_text(job.capacity.free_bytes)
+    yield f"{output.bytes_text(job.needed_bytes)} will be copied, and {free} fit in the cluster with {copies}"
     if omissions:
         yield f"{output.counted(omissions, 'warning')} about what cannot be carried over"
 

@@ -79,7 +79,7 @@ Examples:
 @client_command
 def set_schedule(
     session: Session, /, target: str, take_over: bool, yes: bool, allow_public: bool, **options: Any
-) -> int:
+) -> None:
     """Set or change the schedule, and start a backup.
 
     TARGET is s3://BUCKET/PREFIX. The store's address and credentials come from the AWS_ variables. They are
@@ -99,13 +99,11 @@ def set_schedule(
             session, client, schedule, take_over=take_over
         )
         prompts.require_consent(hazards, allow_public=allow_public)
-        if not offer_takeover(client, standing, take_over=take_over, yes=yes):
-            return exits.FAILED
+        offer_takeover(client, standing, take_over=take_over, yes=yes)
         control.store_schedule(client, schedule, sealed_access)
     lines = [_schedule_text(schedule), *map(output.printable, bucket_lines(bucket, time.time()))]
     session.print_result(view_of(schedule) | {"bucket": to_builtins(bucket)}, "\n".join(lines))
     output.say("a backup starts now; `dws backup-schedule show` shows its result")
-    return exits.OK
 
 
 def sealed_schedule(
@@ -185,8 +183,8 @@ def run(session: Session, /, force_prune: bool, verify: bool, take_over: bool, y
     """
     keys = require_cluster_keys(session) if take_over else None
     with session.client() as client:
-        if take_over and not _take_over(client, keys, yes=yes):
-            return exits.FAILED
+        if take_over:
+            _take_over(client, keys, yes=yes)
         ended = control.run_now(client, RunOptions(force_prune, verify), lambda it: output.say(_run_text(it)))
     if session.json or not ended.error:
         session.print_result(view_of(ended), _run_text(ended))
@@ -196,14 +194,14 @@ def run(session: Session, /, force_prune: bool, verify: bool, take_over: bool, y
     return exits.CONFLICT if ended.backup else exits.FAILED
 
 
-def _take_over(client: Client, keys: ClusterKeys | None, *, yes: bool) -> bool:
-    """Take the current schedule's target over. Return False if the user declines."""
+def _take_over(client: Client, keys: ClusterKeys | None, *, yes: bool) -> None:
+    """Take the current schedule's target over. Exit if the user declines."""
     check_libraries()
     from dws.backup.schedule.target import standing_in_target, stored_access
 
     schedule = control.require_schedule(control.read_state(client))
     standing = standing_in_target(client, schedule, stored_access(client, schedule, keys), keys)
-    return offer_takeover(client, standing, take_over=True, yes=yes)
+    offer_takeover(client, standing, take_over=True, yes=yes)
 
 
 def _location(target: str) -> S3Location:

@@ -19,14 +19,14 @@ takeover_options = stacked(
 )  # fmt: skip
 
 
-def offer_takeover(client: Client, standing: Standing, *, take_over: bool, yes: bool) -> bool:
-    """Take a target over if that is needed and wanted. Return False if the user declines.
+def offer_takeover(client: Client, standing: Standing, *, take_over: bool, yes: bool) -> None:
+    """Take a target over if that is needed and wanted. Exit if the user declines.
 
     A cluster that was restored from the newest backup needs no flag, because that is how a recovery ends.
     """
     is_restored = standing.verdict is Verdict.RESTORED
     if not (standing.newest and standing.cause and (take_over or is_restored)):
-        return True
+        return
     output.warn(
         output.printable(
             f"{standing.cause}. After a takeover, a recovery gets only this cluster's files, and the other"
@@ -36,12 +36,11 @@ def offer_takeover(client: Client, standing: Standing, *, take_over: bool, yes: 
     )
     if not (yes or is_restored):
         prompts.require_terminal("a takeover")
-    if not yes and prompts.has_terminal() and not prompts.confirm(f"take over {standing.target}?"):
-        return False
+    if not yes and prompts.has_terminal():
+        prompts.confirm_or_exit(f"take over {standing.target}?")
     try:
         record.take_over(client, standing.target, standing.newest)
     except NotAllowed:
         # A restored cluster may write in any case, so that a cron job with a read key survives a recovery.
         if not is_restored:
             raise
-    return True

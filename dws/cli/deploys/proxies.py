@@ -206,8 +206,7 @@ def set_(
             error_page=b"" if no_error_page else _html(given["error_page"]), tls_name=given["tls_name"],
             health_body=given["health_body"], default_host=_own_host(session),
         )  # fmt: skip
-    if session.json:
-        output.emit_json(info.document)
+    session.print_json(info.document)
     _report(info)
 
 
@@ -238,8 +237,7 @@ def rm(session: Session, /, name: str, allow_public: bool) -> None:
         )
         config = client.internal.config()
     domain = config.domains.get(removed.host)
-    if session.json:
-        output.emit_json(view_of(removed))
+    session.print_json(view_of(removed))
     output.say(output.printable(f"removed the proxy {removed.name}{'' if domain else ' and its domain'}"))
     others = config.proxies.get(removed.host, ())
     if domain and domain.prefix and not any(removed.path.startswith(f"{it.path}/") for it in others):

@@ -10,7 +10,7 @@ import click
 from msgspec.structs import asdict
 
 from dws.access.visibility import Visibility, opened_examples, published_at, visibility
-from dws.cli import exits, output, prompts, released, times, windows
+from dws.cli import output, prompts, released, times, windows
 from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
@@ -116,7 +116,7 @@ def deploy(
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
     message: str, domains: tuple[str, ...], include_hidden: bool, dry_run: bool, certificate: str | None,
     **accepted: Any,
-) -> int:  # fmt: skip
+) -> None:  # fmt: skip
     """Deploy a directory or zip as a new release of a site.
 
     Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
@@ -152,7 +152,7 @@ def deploy(
             )  # fmt: skip
         if result.changes is not None:
             _report_dry_run(session, prefix, result, result.changes, domains)
-            return exits.OK
+            return
         serving, redirects = _domains_after_deploy(site)
         previewed = result.release.number if result.release.preview_url else 0
         if serving or previewed:
@@ -173,7 +173,6 @@ def deploy(
         released.warn_if_nested(
             client, prefix, names, is_new=not result.before.releases, program=command_text(session)
         )
-    return exits.OK
 
 
 def _note_if_private(session: Session, client: Client, folder: str) -> None:

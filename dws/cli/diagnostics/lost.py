@@ -120,9 +120,7 @@ def accept(session: Session, /, target: str, yes: bool, dry_run: bool) -> int:
     you must set again. The exit code is then 1.
     """
     trees.check_name_or_prefix(target, is_prefix=True)
-    asks = not (yes or dry_run)
-    if asks:
-        prompts.require_terminal("lost accept")
+    asks = prompts.must_ask("lost accept", unless=yes or dry_run)
     plan = Acceptance(target, is_tunneled=bool(session.gateway))
     plan.warn = output.warn
     with session.client() as client:
@@ -131,8 +129,8 @@ def accept(session: Session, /, target: str, yes: bool, dry_run: bool) -> int:
         client.internal.run(plan.check_allowed)
         prompts.preview(session, first_lines(plan.files, len(plan.files)), asks=asks)
         if plan.edits and not dry_run:
-            if asks and not prompts.confirm(f"accept the loss of {plan.summary}? This cannot be undone"):
-                return exits.FAILED
+            if asks:
+                prompts.confirm_or_exit(f"accept the loss of {plan.summary}? This cannot be undone")
             with ProgressBar("accept the losses"):
                 client.internal.run(execute, plan)
     _report(session, plan, dry_run)

@@ -58,13 +58,11 @@ class Difference:
     def surplus_names(self) -> Collection[str]:
         return SpilledList(list[str]).extend(it.name for it in self.surplus)
 
-    def confirm(self) -> bool:
-        if not self.surplus:
-            return True
+    def confirm(self) -> None:
         stored, removed = (output.pages_text(len(each)) for each in (self.plan, self.surplus))
         output.say(output.printable(f"these files have no local copy: {names_text(self.surplus_names)}"))
         question = f"store {stored}, and remove {removed} below {self.prefix}?"
-        return prompts.confirm(question, "nothing was stored or removed")
+        prompts.confirm_or_exit(question, "nothing was stored or removed")
 
     def old_names(self) -> dict[str, str]:
         """Detect renames by content. Return the old name of each renamed file, by its new name."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, output, prompts, times, trees
+from dws.cli import output, prompts, times, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import NotFound, Refused
@@ -288,8 +288,8 @@ def rm(
             reviewed = FileChange(calls_of(client), consent, removed=found, confirm=confirm)
             complete(reviewed.review())
         question = f"remove {output.pages_text(len(found))} within {', '.join(names)}?"
-        if recursive and not (yes or prompts.confirm(question, "nothing was removed")):
-            return exits.FAILED
+        if recursive and not yes:
+            prompts.confirm_or_exit(question, "nothing was removed")
         with ProgressBar("check the history"):
             note = prepare_note(session, client, names, found, earlier)
         with reviewed, note.shown_on_failure(), ProgressBar("remove", len(found)) as bar:

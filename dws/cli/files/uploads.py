@@ -17,7 +17,7 @@ from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.bulk.review import FileChange
 from dws.bulk.uploads import check_patterns, hidden_files
-from dws.cli import exits, output, prompts, times, trees, windows
+from dws.cli import output, prompts, times, trees, windows
 from dws.cli.files import mirror, put_target
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.files.written_files import WrittenFiles
@@ -106,7 +106,7 @@ def put(
     delete: bool, yes: bool, copies: str | None, if_absent: bool, if_version: str | None, dry_run: bool,
     keep_s: float | None, no_hidden: bool, include_hidden: bool, name: str | None, with_folders: bool,
     allow_secret: tuple[str, ...], **accepted: bool,
-) -> int:  # fmt: skip
+) -> None:  # fmt: skip
     """Upload files and directories.
 
     A file is stored under the prefix with its own name. A directory's contents are stored under the prefix,
@@ -160,7 +160,7 @@ def put(
             raise click.UsageError("- (standard input) must be the only source; set the file name with --to")
         consent = Consent.of(allow_secret, **accepted).within(posixpath.dirname(to))
         _put_stdin(session, target, to, condition, options, consent)
-        return exits.OK
+        return
     put_target.check_stray_sources(paths, exclude)
     use = PatternUse(exclude)
     if no_hidden:
@@ -192,9 +192,9 @@ def put(
     _say_what_is_left_out(hidden, use, reviewed.confirm)
     if dry_run:
         _show_dry_run(session, plan, change, condition)
-        return exits.OK
-    if change is not None and not yes and not change.confirm():
-        return exits.FAILED
+        return
+    if change is not None and change.surplus and not yes:
+        change.confirm()
     written = WrittenFiles()
     with target.client as client, reviewed:
         upload = partial(_store, client, plan, condition, options, written)
@@ -214,7 +214,6 @@ def put(
     if change is not None and not session.json:
         output.data_lines(change.result_lines())
     note.show()
-    return exits.OK
 
 
 def _check_target_options(

@@ -139,8 +139,7 @@ def set_(session: Session, /, name: str, **options: Any) -> None:
     grants = _given_grants(options)
     with session.client() as client:
         key = client.set_access_key(name, **grants)
-        if session.json:
-            output.emit_json(view_of(key))
+        session.print_json(view_of(key))
         output.say(f"the access key {key.name} has these grants: {output.printable(key.grants_text)}")
         _warn_of_buckets(session, client, Principal.of_key(FrontEnd.HTTP, key))
 

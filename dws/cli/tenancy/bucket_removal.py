@@ -7,7 +7,7 @@ from dws.bulk.claim import earlier_run
 from dws.bulk.removal.plan import RemovalPlan, Target
 from dws.bulk.removal.stages import carry_out
 from dws.bulk.removal.survey import survey
-from dws.cli import exits, output, prompts
+from dws.cli import output, prompts
 from dws.cli.files.undo_notes import UndoNote, other_run_text
 from dws.cli.history_text import command_text, undo_command
 from dws.cli.progress import ProgressBar
@@ -16,29 +16,24 @@ from dws.sdk.client import Client
 from dws.tenancy.history import purge_command
 
 
-def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: bool) -> int:
-    """Return the command's exit code."""
-    target, asks = Target.of_bucket(name), not (yes or dry_run)
-    if asks:
-        prompts.require_terminal("bucket rm -r")
+def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: bool) -> None:
+    target, asks = Target.of_bucket(name), prompts.must_ask("bucket rm -r", unless=yes or dry_run)
     with session.client() as client:
         with ProgressBar("find the files"):
             plan = client.internal.run(survey, target)
         prompts.preview(session, _plan_lines(plan), asks=asks)
-        if asks and not prompts.confirm(f"remove the bucket {target.bucket} with all of this?"):
-            return exits.FAILED
+        if asks:
+            prompts.confirm_or_exit(f"remove the bucket {target.bucket} with all of this?")
         if not dry_run:
             confirmed, plan = plan.fingerprint, client.internal.run(survey, target) if asks else plan
             note = _undo_note(session, client, plan)
             with note.shown_on_failure(), ProgressBar("remove", plan.contents.pages) as bar:
                 client.internal.run(carry_out, plan, confirmed, on_removed=bar.advance)
-    if session.json:
-        output.emit_json({"name": target.bucket, "dry_run": dry_run} | plan.document)
+    session.print_json({"name": target.bucket, "dry_run": dry_run} | plan.document)
     outcome = f"removed the bucket {target.bucket}; its folder stays private"
     output.say("nothing was changed" if dry_run else output.printable(outcome))
     if not dry_run:
         note.show()
-    return exits.OK
 
 
 def _undo_note(session: Session, client: Client, plan: RemovalPlan) -> UndoNote:

@@ -192,17 +192,17 @@ def check_prefix_matches(client: Client, flags: RetentionFlags, name: str) -> No
     output.warn(f"{problem} yet")
 
 
-def confirm_purge(client: Client, name: str, history_s: float | None, *, yes: bool) -> bool:
-    """Say what a shorter history would purge, and return False if the user declines."""
+def confirm_purge(client: Client, name: str, history_s: float | None, *, yes: bool) -> None:
+    """Say what a shorter history would purge, and exit if the user declines."""
     versions, size_bytes = (0, 0) if history_s is None else _at_risk(client, name, history_s)
     if not versions:
-        return True
+        return
     amount = f"up to {output.counted(versions, 'kept version')} ({output.bytes_text(size_bytes)})"
     age = f": those that have been kept for over {period_text(history_s)}" if history_s else ""
     output.warn(f"this deletes {amount} for good{age}")
     if not yes:
         prompts.require_terminal("shortening a history")
-    return yes or prompts.confirm(f"shorten the history of {name}?")
+        prompts.confirm_or_exit(f"shorten the history of {name}?")
 
 
 def _at_risk(client: Client, name: str, history_s: float) -> tuple[int, int]:
@@ -225,11 +225,12 @@ def _all_kept(infos: list[BucketInfo]) -> tuple[int, int]:
     return versions, sum(it.kept_bytes + it.inherited_bytes for it in infos)
 
 
-def confirm_lasting(flags: RetentionFlags, info: BucketInfo, *, yes: bool) -> bool:
-    """Warn of settings whose effects cannot be reversed. On a terminal, return False if the user declines."""
+def confirm_lasting(flags: RetentionFlags, info: BucketInfo, *, yes: bool) -> None:
+    """Warn of settings whose effects cannot be reversed. On a terminal, exit if the user declines."""
     warnings = list(_lasting_effects(flags, info))
     output.warn_of_each(warnings)
-    return yes or not warnings or not prompts.has_terminal() or prompts.confirm(f"change {info.name}?")
+    if warnings and not yes and prompts.has_terminal():
+        prompts.confirm_or_exit(f"change {info.name}?")
 
 
 def _lasting_effects(flags: RetentionFlags, info: BucketInfo) -> Iterator[str]:

@@ -61,7 +61,7 @@ Examples:
 def abort_uploads(
     session: Session, /, name: str | None, upload_ids: tuple[str, ...], idle_s: float | None, dry_run: bool,
     yes: bool,
-) -> int:  # fmt: skip
+) -> None:  # fmt: skip
     """Abort unfinished S3 multipart uploads, and delete their parts.
 
     It applies to the uploads with these ids, or else to all of the bucket, or of all buckets. It asks first
@@ -76,15 +76,13 @@ def abort_uploads(
         elif running and not yes:
             prompts.require_terminal("aborting an upload that was active in the last hour")
             prompts.preview(session, ["these may still be running:", *_upload_lines(running)], asks=True)
-            if not prompts.confirm(f"abort {_amount(found)}?", "nothing was changed; see --older-than"):
-                return exits.FAILED
+            prompts.confirm_or_exit(f"abort {_amount(found)}?", "nothing was changed; see --older-than")
         if not dry_run:
             client.internal.run(unfinished_uploads.abort_uploads, found, output.warn)
     document = {"dry_run": dry_run, "aborted": [*map(_upload_json, found)]}
     session.print_result(document, f"{'would abort' if dry_run else 'aborted'} {_amount(found)}")
     if found and not dry_run:
         output.say("the disks get the space back in about a minute")
-    return exits.OK
 
 
 def _find_uploads(
@@ -122,7 +120,7 @@ def _amount(found: list[UnfinishedUpload]) -> str:
 @prompts.dry_run_option
 @prompts.yes_option
 @client_command
-def prune_releases(session: Session, /, name: str, dry_run: bool, yes: bool) -> int:
+def prune_releases(session: Session, /, name: str, dry_run: bool, yes: bool) -> None:
     """Remove the earlier releases of a bucket's sites, after confirmation.
 
     The active releases and the previews stay. A rollback is then impossible, and a browser that still has an
@@ -136,12 +134,11 @@ def prune_releases(session: Session, /, name: str, dry_run: bool, yes: bool) -> 
         name = client.bucket(name).name
         sites = client.internal.run(earlier_releases, name)
         amount = output.counted(count := sum(map(len, sites.values())), "release")
-        if asks := bool(count) and not (yes or dry_run):
-            prompts.require_terminal("bucket prune-releases")
+        asks = prompts.must_ask("bucket prune-releases", unless=yes or dry_run or not count)
         lines = (f"{site}/: release {', '.join(map(str, it))}" for site, it in sites.items() if it)
         prompts.preview(session, lines, asks=asks)
-        if asks and not prompts.confirm(f"remove {amount}? You cannot roll back to a removed release"):
-            return exits.FAILED
+        if asks:
+            prompts.confirm_or_exit(f"remove {amount}? You cannot roll back to a removed release")
         for site, numbers in () if dry_run else sites.items():
             remove_releases(client, site, numbers, output.warn)
         space = client.bucket(name).space
@@ -156,4 +153,3 @@ def prune_releases(session: Session, /, name: str, dry_run: bool, yes: bool) -> 
         )
     elif space.kept_bytes and not dry_run:
         output.say(output.printable(f"removed files stay in its history until `{purge_command(name)}`"))
-    return exits.OK

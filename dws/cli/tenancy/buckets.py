@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.public_access import PublicAccess
-from dws.cli import exits, output, prompts, times, windows
+from dws.cli import output, prompts, times, windows
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention, bucket_space
@@ -99,7 +99,7 @@ def create(
     session: Session, /, name: str, public: bool, private: bool, is_site: bool | None,
     quota_bytes: int | None, history_s: float | None, allow_public: bool, allow_secret: tuple[str, ...],
     yes: bool,
-) -> int:  # fmt: skip
+) -> None:  # fmt: skip
     """Create a bucket.
 
     A new bucket is private. An existing folder keeps its visibility, unless you pass --public or --private.
@@ -108,8 +108,7 @@ def create(
     visibility = _visibility(public, private)
     with session.client() as client:
         # A removed bucket, or a folder that inherits the history of `/`, may already keep versions.
-        if not bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes):
-            return exits.FAILED
+        bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes)
         removed_at = _settings_in_use(client, name).removed_at
         made = prompts.asking(client.create_bucket, may_ask=not (yes or session.json))(
             name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site,
@@ -125,7 +124,6 @@ def create(
             )
         if holders := _keys_granted(client, made):
             output.warn(f"these existing access keys already have access to it: {holders}")
-    return exits.OK
 
 
 @bucket.command(
@@ -162,7 +160,7 @@ def set_(
     session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
     is_site: bool | None, allow_public: bool, allow_secret: tuple[str, ...], yes: bool, allow_losses: bool,
     **retention: object,
-) -> int:  # fmt: skip
+) -> None:  # fmt: skip
     """Change the settings of a bucket or top-level folder.
 
     The visibility, quota and history of / apply to top-level files, and to each top-level folder that has
@@ -183,15 +181,13 @@ def set_(
             info = client.bucket(name)
             change = bucket_retention.change_for(flags, info)
             bucket_retention.check_prefix_matches(client, flags, info.name)
-            may_purge = bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
-            if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
-                return exits.FAILED
+            bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
+            bucket_retention.confirm_lasting(flags, info, yes=yes)
         changed = prompts.asking(client.set_bucket, may_ask=not (yes or session.json))(
             name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change),
             allow_public=allow_public, allow_secret=allow_secret, allow_losses=allow_losses,
         )  # fmt: skip
         _print_settings(session, client, changed.name, shows_site=is_site is not None)
-    return exits.OK
 
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket ls\n")
@@ -286,7 +282,7 @@ Examples:
 @prompts.dry_run_option
 @prompts.yes_option
 @client_command
-def rm(session: Session, /, name: str, recursive: bool, dry_run: bool, yes: bool) -> int:
+def rm(session: Session, /, name: str, recursive: bool, dry_run: bool, yes: bool) -> None:
     """Remove an empty bucket, or with -r a customer's bucket with everything that belongs to it.
 
     With -r, it shows what will go and asks first. If it is interrupted, run it again. A key that also has
@@ -301,15 +297,13 @@ def rm(session: Session, /, name: str, recursive: bool, dry_run: bool, yes: bool
         raise click.UsageError("--dry-run requires -r")
     with session.client() as client:
         removed = client.remove_bucket(name)
-        if session.json:
-            output.emit_json({"name": removed.name})
+        session.print_json({"name": removed.name})
         output.say(f"removed the bucket {output.printable(removed.name)}")
         if removed.kept_versions:
             kept = output.bytes_text(removed.kept_bytes)
             output.say(f"its history still keeps {kept}, which `{purge_command(removed.name)}` deletes")
         if holders := _keys_granted(client, settings_of(removed)):
             output.say(f"these access keys no longer have access there: {holders}")
-    return exits.OK
 
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket confirm shop\n  dws bucket confirm /\n")
@@ -337,7 +331,7 @@ def confirm(session: Session, /, name: str) -> None:
 @click.argument("name")
 @prompts.yes_option
 @client_command
-def reopen(session: Session, /, name: str, yes: bool) -> int:
+def reopen(session: Session, /, name: str, yes: bool) -> None:
     """Bring back a removed bucket, with its history and its keys.
 
     `dws undo` or `dws restore` then brings back its files. If a new bucket has taken the name, the two become
@@ -348,14 +342,12 @@ def reopen(session: Session, /, name: str, yes: bool) -> int:
         in_use = _settings_in_use(client, name)
         if not yes and in_use.reopened() != in_use:
             prompts.require_terminal(f"merging the new bucket {name!r} with the removed one")
-            if not prompts.confirm(f"{name} is in use again; let the keys of each bucket read the other?"):
-                return exits.FAILED
+            prompts.confirm_or_exit(f"{name} is in use again; let the keys of each bucket read the other?")
         reopened = client.reopen_bucket(name)
         _print_settings(session, client, name, shows_site=False)
         if holders := _keys_granted(client, reopened):
             output.say(f"these access keys have access to it: {holders}")
         output.say("to bring back its files, use `dws undo` or `dws restore`")
-    return exits.OK
 
 
 @bucket.command("allow-app", epilog="\b\nExamples:\n  dws bucket allow-app /shop/api\n")

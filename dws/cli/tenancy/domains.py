@@ -78,8 +78,7 @@ def add(
             host, to=to or "", redirect_to=redirect_to or "", previews=previews,
             certificate=certificate or "", **accepted,
         )  # fmt: skip
-        if session.json:
-            output.emit_json(view_of(added))
+        session.print_json(view_of(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
         running = client.status().apps if added.prefix else ()
         apps = sorted({it.prefix for it in running if it.prefix.startswith(added.prefix)})
@@ -158,8 +157,7 @@ def set_(
         changed = change(
             host, to=to or "", hsts_s=hsts, listings=listings, certificate=certificate, **accepted
         )
-    if session.json:
-        output.emit_json(view_of(changed))
+    session.print_json(view_of(changed))
     if to or aliases or remove_alias or listings is not None:
         output.say(f"{_host_text(changed)} {output.printable(_target_text(changed))}")
     if certificate:

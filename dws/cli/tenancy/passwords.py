@@ -76,8 +76,7 @@ def set_(
         config = client.internal.config()
         prefix = resolved_prefix(config, info.prefix)
         is_used = client.internal.run(covers_anything, config, prefix)
-    if session.json:
-        output.emit_json(default_view(info))
+    session.print_json(default_view(info))
     output.say(output.printable(f"set the password of {user}; visitors need a password for {_scope(info)}"))
     for url in info.urls:
         output.say(output.printable(f"  {url}"))

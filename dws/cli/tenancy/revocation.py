@@ -76,8 +76,7 @@ def revoke(
             note(name)
             login = f"dws login {session.gateway}"
             output.warn(f"this command used that key; to sign in with another one, run `{login}`")
-        if session.json:
-            output.emit_json({"revoked": revoked, "dry_run": dry_run, "changes": to_builtins(changes)})
+        session.print_json({"revoked": revoked, "dry_run": dry_run, "changes": to_builtins(changes)})
         if changes:
             _show(session, name, since, changes, own)
     if dry_run:

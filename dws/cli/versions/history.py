@@ -40,9 +40,7 @@ def purge_versions(
     erase: bool = False,
 ) -> int:  # fmt: skip
     """Show, confirm and purge the kept versions of a page or folder. Return the exit code."""
-    asks = not (yes or dry_run)
-    if asks:
-        prompts.require_terminal("history --purge")
+    asks = prompts.must_ask("history --purge", unless=yes or dry_run)
     with session.client() as client:
         number = _number_of(client, name, version) if version else 0
         run = run_erase if erase else run_purge
@@ -60,8 +58,7 @@ def purge_versions(
             output.warn(output.printable(f"{name} has no files and no kept versions left"))
         prompts.preview(session, _preview(result.purged), asks=asks)
         if result.purged and asks:
-            if not prompts.confirm(f"delete {_amount(result.purged)} for good? This cannot be undone"):
-                return exits.FAILED
+            prompts.confirm_or_exit(f"delete {_amount(result.purged)} for good? This cannot be undone")
             # A page that was removed while the user read the preview must not be purged unseen.
             if difference(_ids(purge(dry_run=True).purged), _ids(result.purged)):
                 raise Conflict(f"{name} has changed since the preview; nothing was purged; run it again")
@@ -166,8 +163,7 @@ class _Change(Struct, array_like=True, gc=False):
     @classmethod
     def of(cls, event: HistoryEvent) -> "_Change":
         page, lock = event.page, event.page.revision.lock
-        size_bytes = page.record.size if page.record else 0
-        return cls(event.at, event.action, page.name, page.version, size_bytes, event.is_current, lock)
+        return cls(event.at, event.action, page.name, page.version, _size(page), event.is_current, lock)
 
 
 class _Series(Struct, array_like=True):

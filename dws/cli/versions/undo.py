@@ -74,30 +74,28 @@ def undo(
     trees.reject_tenancy_history([prefix])
     if version or not is_releases_folder(prefix):
         check_changeable(prefix)
-    if not (yes or dry_run):
-        prompts.require_terminal("undo")
+    asks = prompts.must_ask("undo", unless=yes or dry_run)
     with session.client() as client:
 
         def run(consent: Consent) -> int:
             if to is None:
-                return _to_version(session, client, prefix, version, consent, yes=yes, dry_run=dry_run)
-            return _to_time(session, client, prefix, to, consent, yes=yes, dry_run=dry_run)
+                return _to_version(session, client, prefix, version, consent, asks=asks, dry_run=dry_run)
+            return _to_time(session, client, prefix, to, consent, asks=asks, dry_run=dry_run)
 
         given = Consent.of(allow_secret, allow_public=allow_public, allow_unseen=allow_unseen)
-        return prompts.with_consent(run, given, may_ask=not (yes or dry_run))
+        return prompts.with_consent(run, given, may_ask=asks)
 
 
 def _to_time(
-    session: Session, client: Client, target: str, to: float, consent: Consent, *, yes: bool,
-    dry_run: bool,
-) -> int:  # fmt: skip
-    asks, plan = not (yes or dry_run), None
+    session: Session, client: Client, target: str, to: float, consent: Consent, *, asks: bool, dry_run: bool
+) -> int:
+    plan = None
     if asks or dry_run:
         with ProgressBar("find the changes"):
             result = plan = client.internal.run(run_undo, target, to, dry_run=True, consent=consent)
         _show_plan(session, target, to, plan, asks=asks)
-        if asks and plan.changes and not prompts.confirm("make these changes?"):
-            return exits.FAILED
+        if asks and plan.changes:
+            prompts.confirm_or_exit("make these changes?")
     if plan is None or asks:
         plan, result = _apply(session, client, target, to, plan, consent)
     document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped} | _notes_json(result)
@@ -164,10 +162,10 @@ def _apply(
 
 
 def _to_version(
-    session: Session, client: Client, name: str, version_id: str, consent: Consent, *, yes: bool,
+    session: Session, client: Client, name: str, version_id: str, consent: Consent, *, asks: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
-    found, asks = client.internal.run(find_by_id, name, version_id), not (yes or dry_run)
+    found = client.internal.run(find_by_id, name, version_id)
     wanted = f"version {version_id} of {name}"
     if found is None or found.record is None:
         raise exits.NotInHistory(f"there is no {wanted}")
@@ -185,8 +183,8 @@ def _to_version(
     )
     if dry_run:
         return _finish(session, document, [change], dry_run, "this was a dry run; nothing was changed")
-    if asks and not prompts.confirm("make this change?"):
-        return exits.FAILED
+    if asks:
+        prompts.confirm_or_exit("make this change?")
     client.internal.run(run_restore, name, version, consent)
     words = ("undo", name, "--version", old) if found.current else ("rm", name)
     reverse = command_text(session, *words)
