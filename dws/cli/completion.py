@@ -3,15 +3,15 @@
 import click
 from click.shell_completion import get_completion_class
 
+from dws.cli.option_groups import examples
 
-@click.command(
-    epilog="""\b
-Examples:
+
+@examples("""
   dws completion bash >> ~/.bashrc
   dws completion zsh > "${fpath[1]}/_dws"
   dws completion fish > ~/.config/fish/completions/dws.fish
-"""
-)
+""")
+@click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:

@@ -1,7 +1,7 @@
-"""Divides a long list of options in --help into groups, with the most common options first."""
+"""The layout of --help: the examples, and long lists of options in groups, the most common first."""
 
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Final, TypeVar
 
 import click
 
@@ -19,6 +19,18 @@ NODE_GROUPS: Final = {
     "Recovery": "--rebuild --from-backup --at --backup-key --as-of --allow-incomplete",
 }
 CLIENT_GROUPS: Final = {"Connection": "--profile --gateway --balancer --key --keys --place --timeout"}
+
+_Command = TypeVar("_Command", bound=click.Command)
+
+
+def examples(text: str) -> Callable[[_Command], _Command]:
+    """Return a decorator that ends a command's help with these lines, which keep their line breaks."""
+
+    def add(command: _Command) -> _Command:
+        command.epilog = f"\b\nExamples:{text}"
+        return command
+
+    return add
 
 
 def grouped(common: str, groups: Mapping[str, str]) -> type[click.Command]:

@@ -28,7 +28,7 @@ from dws.cli import exits, output
 from dws.cli.backups.backup_key import cluster_keys
 from dws.cli.backups.options import TARGET, check_endpoint
 from dws.cli.backups.takeover import offer_takeover, takeover_options
-from dws.cli.option_groups import CLIENT_GROUPS, grouped
+from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_warnings
@@ -45,6 +45,12 @@ if TYPE_CHECKING:
 _count_option = partial(click.option, metavar="N", type=click.IntRange(min=1))
 
 
+@examples("""
+  dws backup s3://backups/dws          back up to the store that the AWS_ variables name
+  dws backup /srv/backup               back up all files, downloading only new content
+  dws backup /srv/backup --keep 30     also delete all but the newest 30 backups
+  dws backup /srv/backup --verify      check the existing data first, and replace damaged files
+""")
 @click.command(
     cls=grouped(
         "--encrypt --with-versions --verify",
@@ -53,13 +59,6 @@ _count_option = partial(click.option, metavar="N", type=click.IntRange(min=1))
             **CLIENT_GROUPS,
         },
     ),
-    epilog="""\b
-Examples:
-  dws backup s3://backups/dws          back up to the store that the AWS_ variables name
-  dws backup /srv/backup               back up all files, downloading only new content
-  dws backup /srv/backup --keep 30     also delete all but the newest 30 backups
-  dws backup /srv/backup --verify      check the existing data first, and replace damaged files
-""",
 )
 @click.argument("target", type=TARGET)
 @click.option(

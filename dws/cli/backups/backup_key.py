@@ -11,20 +11,18 @@ from dws.backup.schedule.control import read_state
 from dws.backup.targets import check_libraries
 from dws.cli import output
 from dws.cli.backups.options import backup_key_option, recovery_key
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command
 from dws.errors import Conflict, DwsError, NotAllowed
 from dws.sdk.client import Client
 
 
-@click.command(
-    "backup-key",
-    epilog="""\b
-Examples:
+@examples("""
   dws backup-key                                        create the recovery key, and print it
   dws backup-key --replace                              replace a key that was lost or stolen
   dws backup-key --existing --backup-key recovery.txt   use a key that you already have
-""",
-)
+""")
+@click.command("backup-key")
 @click.option(
     "--replace", is_flag=True, help="Replace the cluster's key. Earlier backups still need the old one."
 )

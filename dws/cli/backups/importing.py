@@ -12,6 +12,7 @@ from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.cli import exits, output, prompts
 from dws.cli.backups.options import check_endpoint
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.importing.iam import KeyChanges, KeyImport
@@ -23,16 +24,13 @@ from dws.importing.source import Source
 from dws.tenancy.records import Bucket
 
 
-@click.command(
-    "import",
-    epilog="""\b
-Examples:
+@examples("""
   dws import s3://media                    copy one bucket
   dws import s3://media/photos             copy one folder
   dws import s3:// --dry-run               show what an import of all buckets would do
   dws import s3:// --iam old-iam-info.zip  also keep the keys of MinIO's users
-""",
-)
+""")
+@click.command("import")
 @click.argument("url", metavar="s3://[BUCKET[/PREFIX]]")
 @click.option(
     "--iam", metavar="ZIP", type=LocalPath(dir_okay=False, path_type=Path),

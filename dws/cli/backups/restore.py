@@ -21,6 +21,7 @@ from dws.backup.verify import find_damage
 from dws.cli import exits, output, prompts, times, trees
 from dws.cli.backups.backup import history_json, history_text
 from dws.cli.backups.options import TARGET, reading_options, recovery_key
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import IntegrityError
@@ -94,17 +95,15 @@ def _versions_text(count: int | None, size_bytes: int | None) -> str:
     return f"{count:,} ({output.bytes_text(size_bytes or 0)})" if count else "0"
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws restore /srv/backup --list             list the backups
   dws restore /srv/backup                    restore missing files from the newest backup
   dws restore /srv/backup /docs --overwrite  revert /docs and the files under /docs/
   dws restore /srv/backup --at 2026-12-18 --dry-run
   dws restore s3://backups/dws /shop/images  restore one folder, with the key in DWS_BACKUP_KEY
   dws restore s3://backups/dws --verify      read and check all backups
-"""
-)
+""")
+@click.command()
 @click.argument("target", type=TARGET)
 @click.argument("prefixes", metavar="[PREFIX...]", nargs=-1)
 @click.option(

@@ -7,6 +7,7 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 
@@ -14,13 +15,11 @@ _DIRECTORY: Final = LocalPath(path_type=Path, file_okay=False)
 _FINDINGS: Final = ("missing", "outdated", "renamed", "hidden", "unconfirmed", "unnamed")
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws salvage /var/lib/dws -o /srv/rescued
   dws salvage /mnt/old/var/lib/dws --disk /mnt/old-disk2 -o /srv/rescued
-"""
-)
+""")
+@click.command()
 @click.argument("source", metavar="DATA_DIRECTORY", type=_DIRECTORY)
 @click.option(
     "-o", "--output", "to", metavar="FOLDER", required=True, type=_DIRECTORY,

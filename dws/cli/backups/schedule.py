@@ -19,6 +19,7 @@ from dws.cli import exits, output, prompts
 from dws.cli.backups.backup_key import require_cluster_keys
 from dws.cli.backups.options import check_endpoint
 from dws.cli.backups.takeover import offer_takeover, takeover_options
+from dws.cli.option_groups import examples
 from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
@@ -30,15 +31,12 @@ from dws.tenancy.records.backup_results import BucketReport
 from dws.tenancy.records.backup_schedule import DEFAULT_SCHEDULE, BackupSchedule, Run, RunOptions
 
 
-@click.group(
-    "backup-schedule",
-    epilog="""\b
-Examples:
+@examples("""
   dws backup-schedule set s3://backups/dws    back up now, and then every day
   dws backup-schedule show                    show the schedule and the last run
   dws backup-schedule run                     back up now, and wait for the result
-""",
-)
+""")
+@click.group("backup-schedule")
 def backup_schedule() -> None:
     """Make the cluster back itself up every day.
 
@@ -51,14 +49,11 @@ def _keep_option(flag: str, periods: str, default: int, least: int = 0) -> Decor
     return click.option(flag, metavar="N", type=click.IntRange(least, 10_000), help=text)
 
 
-@backup_schedule.command(
-    "set",
-    epilog="""\b
-Examples:
+@examples("""
   dws backup-schedule set s3://backups/dws
   dws backup-schedule set s3://backups/dws --at '01:30 Europe/Berlin' --keep-monthly 24
-""",
-)
+""")
+@backup_schedule.command("set")
 @click.argument("target")
 @click.option(
     "--at",
@@ -158,14 +153,12 @@ def off(session: Session, /) -> None:
     session.print_result({"ended": view_of(ended) if ended else None}, output.printable(text))
 
 
-@backup_schedule.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws backup-schedule run
   dws backup-schedule run --force-prune    after you have removed most files on purpose
   dws backup-schedule run --take-over      after this machine was rolled back to a snapshot
-"""
-)
+""")
+@backup_schedule.command()
 @click.option(
     "--force-prune",
     is_flag=True,

@@ -10,7 +10,7 @@ from dws.access.password_settings import setting_for
 from dws.cli import output, prompts, times
 from dws.cli.deploys.certificate_wait import wait_for_hosts
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import grouped
+from dws.cli.option_groups import examples, grouped
 from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
 from dws.cli.tenancy.certificates import certificate_option
 from dws.primitives.pasted import checked_text
@@ -101,13 +101,11 @@ _options = stacked(
 )  # fmt: skip
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws proxy add git.example.org localhost:3000
   dws proxy ls
-"""
-)
+""")
+@click.group()
 def proxy() -> None:
     """Put web applications behind domains, balanced and health-checked.
 
@@ -115,15 +113,12 @@ def proxy() -> None:
     """
 
 
-@proxy.command(
-    cls=grouped("--on --health --strip-prefix", _GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws proxy add git.example.org localhost:3000
   dws proxy add shop.example.org/api unix:/run/api.sock --strip-prefix
   dws proxy add app.example.org 10.0.0.7:8000 10.0.0.8:8000 --health /health
-""",
-)
+""")
+@proxy.command(cls=grouped("--on --health --strip-prefix", _GROUPS))
 @click.argument("name")
 @click.argument("upstreams", metavar="UPSTREAM...", nargs=-1, required=True)
 @certificate_option
@@ -165,15 +160,14 @@ def add(
             output.say(output.printable(advice))
 
 
-@proxy.command(
-    "set",
-    cls=grouped("--add --remove --on --health", _GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws proxy set git.example.org localhost:3001
   dws proxy set app.example.org --add 10.0.0.9:8000 --remove 10.0.0.7:8000
   dws proxy set git.example.org --max-body 2GiB --health off
-""",
+""")
+@proxy.command(
+    "set",
+    cls=grouped("--add --remove --on --health", _GROUPS),
 )
 @click.argument("name")
 @click.argument("upstreams", metavar="[UPSTREAM]...", nargs=-1)

@@ -16,7 +16,7 @@ from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import CLIENT_GROUPS, grouped
+from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.certificates import certificate_option
@@ -58,6 +58,16 @@ def _grace_seconds(text: str) -> float:
     return seconds and times.keep_seconds(text)  # a unit is required, except for 0
 
 
+@examples("""
+  dws deploy site --to /blog --domain blog.example.org    publish the directory site/
+  dws deploy site --to /blog             replace the site's files atomically
+  dws deploy site --to /blog --dry-run   list what would be added, changed and removed
+  dws deploy site.zip --to /blog         deploy the files in a zip
+  dws deploy site --to /blog --preview   upload it and print a preview URL
+  dws deploy site --to /blog --preview-name feature/x -m "New menu"
+  dws deploy site --to / --keep 3 --grace 12h
+  dws deploy site --to /blog --gateway https://dws.example.org
+""")
 @click.command(
     cls=grouped(
         "--to --domain --preview --message --dry-run",
@@ -67,17 +77,6 @@ def _grace_seconds(text: str) -> float:
             **CLIENT_GROUPS,
         },
     ),
-    epilog="""\b
-Examples:
-  dws deploy site --to /blog --domain blog.example.org    publish the directory site/
-  dws deploy site --to /blog             replace the site's files atomically
-  dws deploy site --to /blog --dry-run   list what would be added, changed and removed
-  dws deploy site.zip --to /blog         deploy the files in a zip
-  dws deploy site --to /blog --preview   upload it and print a preview URL
-  dws deploy site --to /blog --preview-name feature/x -m "New menu"
-  dws deploy site --to / --keep 3 --grace 12h
-  dws deploy site --to /blog --gateway https://dws.example.org
-""",
 )
 @click.argument("source", metavar="DIR|ZIP", type=LocalPath(path_type=Path, exists=True))
 @click.option(
@@ -288,15 +287,13 @@ def _report_side_effects(result: DeployResult, message: str) -> None:
         output.say(f"from now on {_policy_text(state)}")
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws releases /blog
   dws releases /blog 7 --files
   dws releases /blog --download site       download the active release
   dws releases /blog --remove-preview feature/x
-"""
-)
+""")
+@click.command()
 @click.argument("prefix", metavar="SITE")
 @click.argument("which", metavar="[RELEASE]", required=False)
 @click.option("--files", "lists_files", is_flag=True, help="List the files of RELEASE.")
@@ -399,14 +396,12 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool, **accepted: 
         _report_activation(session, site.prefix, site.release(number, confirm=confirm, **accepted))
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws rollback /blog
   dws rollback /blog 4
   dws rollback /blog --grace 0     also cut off the web pages that are still open
-"""
-)
+""")
+@click.command()
 @click.argument("prefix", metavar="SITE")
 @click.argument("number", metavar="[N]", type=_NUMBER, required=False)
 @click.option(

@@ -12,6 +12,7 @@ import click
 from dws.cli import exits, output, released
 from dws.cli.diagnostics.doctor import explain_outage
 from dws.cli.diagnostics.overview import Inspector, overview_text, space_lines
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.client.tunnel import GATEWAYS_BALANCER
@@ -58,15 +59,13 @@ _HOT_LISTED: Final = 5
 _SILENT_S: Final = 3.0
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws status
   dws status --watch                  redraw every second, until Ctrl-C
   dws status --details                the balancer's counters and load table
   dws status --json | jq '.servers[] | {name, state, pages}'
-"""
-)
+""")
+@click.command()
 @click.option("-w", "--watch", is_flag=True, help="Refresh every second. With --json, print JSON Lines.")
 @click.option("--details", is_flag=True, help="Show the balancer's counters and each node's load instead.")
 @client_command
@@ -524,14 +523,12 @@ class StatusWatch:
         return f"{text}\n\nlast known status (may be out of date):\n{self._last_text}"
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws why https://shop.example.org/admin/
   dws why /index.html
   dws why --json /index.html | jq .chosen
-"""
-)
+""")
+@click.command()
 @click.argument("name")
 @click.option("--method", metavar="METHOD", default="GET", help="The method of the request for a URL.")
 @click.option("--header", metavar="'NAME: VALUE'", multiple=True, help="A header of the request. Repeatable.")

@@ -5,6 +5,7 @@ import click
 from dws.auth.keys import ClusterKeys
 from dws.cli import exits, output
 from dws.cli.gateway_reports import fetch_report
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.diagnosis import Checks, TimeLimits
@@ -18,16 +19,14 @@ from dws.protocol.messages import to_plain
 from dws.protocol.urls import DOCTOR_REPORT
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws doctor
   dws doctor --json | jq -r '.problems[] | .where + ": " + .text'
 
 \b
 Exit codes: 0 healthy, 1 problems found, 4 the balancer does not respond.
-"""
-)
+""")
+@click.command()
 @client_command
 def doctor(session: Session, /) -> int:
     """Check the cluster for problems and suggest how to fix them.

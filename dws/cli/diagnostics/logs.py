@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from dws.cli import exits, output
 from dws.cli.gateway_reports import fetch_logs
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, json_option, pass_session, setting_option, stacked
 from dws.cli.times import since_option
 from dws.errors import BadName, NotAllowed, TimedOut, TryAgain, Unavailable, Unreachable
@@ -30,9 +31,7 @@ _FILTER_HINT: Final = (
 _Read = Callable[[LogRequest], LogPage]
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws logs
   dws logs --key shop-app -f
   dws logs --site shop.example --status 5xx --since 2h
@@ -40,8 +39,8 @@ Examples:
 
 \b
 Exit codes: 0 all hosts answered, 1 some did not, 4 none did.
-"""
-)
+""")
+@click.command()
 @click.option("-a", "--all", "has_routine", is_flag=True, help="Also show the successful requests.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new entries, until Ctrl-C.")
 @click.option("--site", metavar="SITE", help="Only this site's requests: /shop or shop.example.")

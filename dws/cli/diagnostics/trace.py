@@ -11,6 +11,7 @@ import click
 from dws.cli import output, times
 from dws.cli.diagnostics import trace_text
 from dws.cli.local_path import PATH_TEXT
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command
 from dws.client.trace import EXPIRED, JOB, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.client.tunnel import GATEWAYS_BALANCER
@@ -139,14 +140,12 @@ def _summary_json(trace: Trace, took_s: float, result: str, failure: str) -> dic
     )  # fmt: skip
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws trace get /index.html
   dws trace put index.html --to /
   dws trace heartbeats
-"""
-)
+""")
+@click.group()
 def trace() -> None:
     """Run an operation and show each message that it sends and receives."""
 
@@ -156,9 +155,7 @@ _all_option = click.option(
 )
 
 
-@trace.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws trace get /index.html
   dws trace get /video.mp4                 a chunked transfer; the middle is omitted
   dws trace get /video.mp4 --all | less -S
@@ -168,8 +165,8 @@ Examples:
 \b
 Times are measured in this client, when a message is passed to ZeroMQ and when a
 reply is read from the socket. docs/guides/python.md explains the output.
-"""
-)
+""")
+@trace.command()
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @_all_option
 @client_command
@@ -194,13 +191,11 @@ def get(session: Session, /, names: tuple[str, ...], show_all: bool) -> None:
     _traced(session, "get", names_text(names, 1), show_all, read)
 
 
-@trace.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws trace put index.html
   dws trace put video.mp4 --to /media
-"""
-)
+""")
+@trace.command()
 @click.argument("file", metavar="FILE", type=PATH_TEXT)
 @click.option("--to", default="/", metavar="PREFIX", help="Prefix to store the file under.  [default: /]")
 @_all_option

@@ -18,6 +18,7 @@ from dws.cli.files import name_hints
 from dws.cli.files.pages import pages_within
 from dws.cli.files.written_files import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
@@ -54,9 +55,7 @@ class _Plan(NamedTuple):
         return (page for page in self.pages if (page.name, page.path) not in self.unfit)
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws get /docs/intro.html              write intro.html
   dws get /index.html -o -              print it
   dws get /a.css /b.css -o styles/      write styles/a.css, styles/b.css
@@ -65,8 +64,8 @@ Examples:
   dws get -r / -o site --skip-unfit     skip the file /a if /a/b also exists
   dws get /shop/prices.csv --at 2h      download the file as it was two hours ago
   dws get /shop/prices.csv --version 3.17
-"""
-)
+""")
+@click.command()
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Download all files under each NAME into a directory.")
 @click.option(

@@ -13,6 +13,7 @@ from dws.bulk.record import Busy
 from dws.cli import exits, output, prompts, trees
 from dws.cli.files import name_hints
 from dws.cli.history_text import command_text
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import BadName, NotAllowed, NotFound, Refused
@@ -21,16 +22,13 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 
 
-@click.command(
-    context_settings={"allow_extra_args": True},
-    epilog="""\b
-Examples:
+@examples("""
   dws mv /shop/a.pdf /shop/b.pdf    rename a file
   dws mv /shop/a.pdf /shop/old/     move a file into a folder
   dws mv /shop/img /shop/photos     rename a folder
   dws mv /shop/img /shop/old/       move a folder to /shop/old/img
-""",
-)
+""")
+@click.command(context_settings={"allow_extra_args": True})
 @click.argument("source")
 @click.argument("target")
 @click.option("--merge", is_flag=True, help="Add to an existing folder.")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dws.cli import output, prompts, times, trees
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import NotFound, Refused
@@ -76,16 +77,14 @@ def _page_named(client: "Client", name: str, at: float | None) -> "Iterator[Reco
         yield client.version_at(name, at)
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws ls                     list all files
   dws ls /docs               list /docs and the files under /docs/
   dws ls -l /docs            include size, modification time and version
   dws ls /docs --at 2h       list the files of two hours ago
   dws ls --json | jq '.[].name'
-"""
-)
+""")
+@click.command()
 @click.argument("prefix", default="/")
 @click.option("-l", "--long", is_flag=True, help="Also show size, time, version, content type and expiry.")
 @click.option("--at", metavar="TIME", type=times.moment, help=f"List an earlier time, {times.EXAMPLES}.")
@@ -126,14 +125,12 @@ def _long_line(record: "Record") -> str:
     return f"{record.size:>14,}  {when:<23}  {version:>14}  {kind:<24}  {name}{expires}"
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws stat /index.html
   dws stat --json /index.html /logo.svg
   dws stat -r --json / | jq '.[] | select(.copies < 2).name'
-"""
-)
+""")
+@click.command()
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Show all files under each NAME.")
 @client_command
@@ -222,14 +219,12 @@ def _stat_text(page: "PageStat") -> str:
     )
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws rm /old.html
   dws rm -r /docs            remove /docs and the files under /docs/, after confirmation
   dws rm -r --yes /          remove all files
-"""
-)
+""")
+@click.command()
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Remove all files under each NAME.")
 @click.option("--releases", "with_releases", is_flag=True, help="With -r, also remove deployed releases.")

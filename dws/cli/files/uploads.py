@@ -22,7 +22,7 @@ from dws.cli.files import mirror, put_target
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.files.written_files import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.option_groups import CLIENT_GROUPS, grouped
+from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
 from dws.deploy.project import config_above, read_rules
@@ -55,10 +55,7 @@ tree_options = stacked(
 )  # fmt: skip
 
 
-@click.command(
-    cls=grouped("--to --as --with-folders --delete --exclude --dry-run", CLIENT_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws put index.html                     store /index.html
   dws put site --to /                    store the contents of site/ as /index.html, …
   dws put a.css --to /static/            store /static/a.css
@@ -70,8 +67,8 @@ Examples:
   dws put site --to /preview --keep 30d  expire the files in 30 days, unless they are put again
   date | dws put - --to /now.txt         store standard input
   dws put index.html --if-version 3.17   store only if the file is still at version 3.17
-""",
-)
+""")
+@click.command(cls=grouped("--to --as --with-folders --delete --exclude --dry-run", CLIENT_GROUPS))
 @click.argument("paths", metavar="PATH...", type=PATH_TEXT, nargs=-1, required=True)
 @click.option(
     "--to", metavar="PREFIX", type=windows.page_prefix,

@@ -13,6 +13,7 @@ from dws.auth import sending
 from dws.auth.profiles import Login, Profiles, load_profiles, profiles_file, save_profiles
 from dws.cli import output, prompts
 from dws.cli.key_check import is_admin_token
+from dws.cli.option_groups import examples
 from dws.cli.session import Decorator, Session, json_option, pass_session, setting_option
 from dws.cli.tenancy.credential_files import credential_text, read_credentials
 from dws.errors import ConfigError, GatewayUnreachable, Unreachable
@@ -74,14 +75,12 @@ def _given_profile(session: Session) -> str:
     return name
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws login https://dws.example.org
   dws login staging.example.org --profile staging
   dws login dws.example.org < admin-key.env
-"""
-)
+""")
+@click.command()
 @click.argument("url", type=_gateway_url)
 @_profile_option("Save the login under this name, instead of the URL's host name.")
 @click.option("--allow-http", is_flag=True, help="Send the key and all data unencrypted, as inside a VPN.")

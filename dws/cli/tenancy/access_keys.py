@@ -13,7 +13,7 @@ from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output, windows
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import CLIENT_GROUPS, grouped
+from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.session import Session, client_command, client_options, pass_session, stacked
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.tenancy.revocation import revoke
@@ -54,15 +54,12 @@ _grant_options = stacked(
 )  # fmt: skip
 
 
-@click.group(
-    "access-key",
-    epilog="""\b
-Examples:
+@examples("""
   dws access-key create shop-ci --deploy /shop/ --for 90d
   dws access-key ls
   dws access-key revoke shop-ci
-""",
-)
+""")
+@click.group("access-key")
 def access_key() -> None:
     """Create, change, list and revoke access keys for S3, HTTP and deploys.
 
@@ -70,15 +67,12 @@ def access_key() -> None:
     """
 
 
-@access_key.command(
-    cls=grouped("--objects --deploy --read --write --admin --for", CLIENT_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws access-key create shop-ci --deploy /shop/ --for 90d
   dws access-key create backups --objects /backups/ --no-delete > backups.env
   dws access-key create old-app --objects /media/ --import credentials.json
-""",
-)
+""")
+@access_key.command(cls=grouped("--objects --deploy --read --write --admin --for", CLIENT_GROUPS))
 @click.argument("name")
 @_grant_options
 @click.option(

@@ -6,6 +6,7 @@ import click
 
 from dws.apps.groups import GroupEditor
 from dws.cli import output, windows
+from dws.cli.option_groups import examples
 from dws.cli.session import Decorator, Session, client_command, client_options, pass_session
 from dws.cli.tenancy.group_options import hash_by_option
 from dws.errors import NotConfigured
@@ -23,15 +24,12 @@ _prefix_argument: Decorator = click.argument("prefix", type=_prefix)
 _groups_argument: Decorator = click.argument("groups", nargs=-1, required=True, type=checked_group)
 
 
-@click.group(
-    "app-group",
-    epilog="""\b
-Examples:
+@examples("""
   dws app-group ls
   dws app-group which /shop alice bob
   dws app-group rm /shop east
-""",
-)
+""")
+@click.group("app-group")
 def app_group() -> None:
     """List, add and remove the groups that share an app's accounts.
 
@@ -81,13 +79,11 @@ def rm(session: Session, /, prefix: str, groups: tuple[str, ...]) -> None:
     output.say(f"the accounts of {prefix} now belong to {left}" if left else f"{prefix} has no groups now")
 
 
-@app_group.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws app-group which /shop alice bob
   dws app-group which /shop alice bob --without east     before you remove that group
-"""
-)
+""")
+@app_group.command()
 @_prefix_argument
 @click.argument("accounts", nargs=-1, required=True)
 @click.option("--without", metavar="GROUP", multiple=True, type=checked_group, help="Leave out this group.")

@@ -9,6 +9,7 @@ from dws.bulk import unfinished_uploads
 from dws.bulk.unfinished_uploads import UnfinishedUpload, list_uploads
 from dws.cli import exits, output, prompts, times
 from dws.cli.history_text import first_lines
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command
 from dws.sdk.client import Client
 from dws.tenancy.history import purge_command
@@ -44,14 +45,11 @@ def uploads(session: Session, /, name: str | None, idle_s: float | None) -> None
     session.print_list(map(_upload_json, found), headings, rows, "no unfinished uploads were found")
 
 
-@click.command(
-    "abort-uploads",
-    epilog="""\b
-Examples:
+@examples("""
   dws bucket abort-uploads shop               abort all of a bucket's unfinished uploads
   dws bucket abort-uploads --older-than 1d    abort the abandoned ones in all buckets
-""",
-)
+""")
+@click.command("abort-uploads")
 @click.argument("name", required=False)
 @click.argument("upload_ids", metavar="[ID]...", nargs=-1)
 @_older_than_option

@@ -12,7 +12,7 @@ from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.public_access import PublicAccess
 from dws.cli import output, prompts, times, windows
-from dws.cli.option_groups import CLIENT_GROUPS, grouped
+from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention, bucket_space
 from dws.cli.tenancy.bucket_removal import remove_with_contents
@@ -66,17 +66,15 @@ _quota_option = click.option(
 )  # fmt: skip
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws bucket create shop --quota 5GiB    create a private bucket
   dws bucket set shop --public           let anyone read it
   dws bucket set shop --history 30d      keep replaced and removed versions for 30 days
   dws bucket set / --private             make every folder private that has no setting of its own
   dws bucket ls
   dws bucket uploads                     list the unfinished uploads, which take space
-"""
-)
+""")
+@click.group()
 def bucket() -> None:
     """Create, show, change and remove buckets.
 
@@ -126,6 +124,13 @@ def create(
             output.warn(f"these existing access keys already have access to it: {holders}")
 
 
+@examples("""
+  dws bucket set shop --private --quota 10GiB
+  dws bucket set shop --history 30d
+  dws bucket set vault --object-lock --retention governance:30d
+  dws bucket set shop --prefix logs/ --expire 90d
+  dws bucket set shop --prefix logs/ --clear-lifecycle
+""")
 @bucket.command(
     "set",
     cls=grouped(
@@ -136,14 +141,6 @@ def create(
             **CLIENT_GROUPS,
         },
     ),
-    epilog="""\b
-Examples:
-  dws bucket set shop --private --quota 10GiB
-  dws bucket set shop --history 30d
-  dws bucket set vault --object-lock --retention governance:30d
-  dws bucket set shop --prefix logs/ --expire 90d
-  dws bucket set shop --prefix logs/ --clear-lifecycle
-""",
 )
 @click.argument("name")
 @_public_option
@@ -266,14 +263,12 @@ def show(session: Session, /, name: str) -> None:
         output.data(f"{label:<12} {output.printable(text)}")
 
 
-@bucket.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws bucket rm media                remove an empty bucket
   dws bucket rm -r shop              remove a customer, after confirmation
   dws bucket rm -r shop --dry-run    only show what would go
-"""
-)
+""")
+@bucket.command()
 @click.argument("name")
 @click.option(
     "-r", "--recursive", is_flag=True,

@@ -9,6 +9,7 @@ import click
 
 from dws.cli import output, prompts
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.credential_files import credential_text
 from dws.primitives.pasted import unquoted
@@ -23,16 +24,14 @@ certificate_option = click.option(
 )  # fmt: skip
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws cert ls
   dws cert root > dws-root.crt
   dws cert dns add example.org cloudflare auth_token
   dws cert attach '*.example.org' fullchain.pem privkey.pem
   dws cert retry shop.example.org
-"""
-)
+""")
+@click.group()
 def cert() -> None:
     """List, attach, renew and remove TLS certificates.
 
@@ -55,13 +54,11 @@ def ls(session: Session, /) -> None:
         explain_certificates(infos)
 
 
-@cert.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws cert attach shop.example.org fullchain.pem privkey.pem
   dws cert attach '*.example.org' wildcard.pem
-"""
-)
+""")
+@cert.command()
 @click.argument("host")
 @click.argument("chain", type=LocalPath(path_type=Path))
 @click.argument("private_key", required=False, type=LocalPath(path_type=Path))
@@ -180,14 +177,11 @@ def dns() -> None:
     """
 
 
-@dns.command(
-    "add",
-    epilog="""\b
-Examples:
+@examples("""
   dws cert dns add example.org cloudflare auth_token
   dws cert dns add example.org rfc2136 server=ns1.example.org key_name=dws secret
-""",
-)
+""")
+@dns.command("add")
 @click.argument("domain")
 @click.argument("provider")
 @click.argument("options", metavar="OPTION[=VALUE]...", nargs=-1)

@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from dws.cli import output, prompts, windows
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import certificate_option, explain_certificates
 from dws.cli.times import keep_seconds
@@ -25,14 +26,12 @@ _alias_option = click.option(
 _LISTINGS_HELP = "Show the entries of a folder that has no index page."
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws domain add shop.example.org --to /shop
   dws domain add www.shop.example.org --redirect-to https://shop.example.org
   dws domain ls
-"""
-)
+""")
+@click.group()
 def domain() -> None:
     """Add, list, change and remove the domains of sites.
 
@@ -40,15 +39,13 @@ def domain() -> None:
     """
 
 
-@domain.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws domain add shop.example.org --to /shop
   dws domain add '*.example.org' --to /landing
   dws domain add old.example.org --redirect-to https://shop.example.org
   dws domain add '*.preview.example.org' --previews
-"""
-)
+""")
+@domain.command()
 @click.argument("host")
 @click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve the files under PREFIX.")
 @click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
@@ -116,16 +113,13 @@ def _hsts_seconds(text: str) -> int:
     return round(keep_seconds(text))
 
 
-@domain.command(
-    "set",
-    epilog="""\b
-Examples:
+@examples("""
   dws domain set shop.example.org --to /shop-2
   dws domain set shop.example.org --alias www.shop.example.org
   dws domain set shop.example.org --hsts 1y
   dws domain set shop.example.org --hsts off
-""",
-)
+""")
+@domain.command("set")
 @click.argument("host")
 @click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve another folder.")
 @click.option(

@@ -7,6 +7,7 @@ import click
 
 from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.sdk.password_calls import new_hash
@@ -21,13 +22,11 @@ from dws.tenancy.validation import is_dns_name
 _prefix_argument = click.argument("prefix", type=windows.page_prefix)
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws password set /shop ann
   dws password ls
-"""
-)
+""")
+@click.group()
 def password() -> None:
     """Protect sites and folders with passwords.
 
@@ -35,16 +34,13 @@ def password() -> None:
     """
 
 
-@password.command(
-    "set",
-    epilog="""\b
-Examples:
+@examples("""
   dws password set /shop/members ann
   dws password set /shop reviewer --previews
   dws password set shop.example.org/admin ann
   grep ^ann: .htpasswd | dws password set /shop ann --hash -
-""",
-)
+""")
+@password.command("set")
 @_prefix_argument
 @click.argument("user")
 @click.option("--previews", is_flag=True, help="Protect only the previews, and not the live site.")

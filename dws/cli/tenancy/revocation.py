@@ -9,6 +9,7 @@ from dws.access.key_changes import ChangedRecord, KeyChanges
 from dws.cli import exits, output, prompts, times
 from dws.cli.history_text import command_text
 from dws.cli.key_check import is_rejected
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command
 from dws.errors import DwsError, NotAllowed, OutcomeUnknown
 from dws.sdk.client import Client
@@ -18,13 +19,11 @@ from dws.tenancy.records import token_of
 from dws.tenancy.validation import checked_key_name
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws access-key revoke shop-ci
   dws access-key revoke laptop --descendants --since 2d
-"""
-)
+""")
+@click.command()
 @click.argument("name")
 @click.option(
     "--descendants/--no-descendants", default=None,

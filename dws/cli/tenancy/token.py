@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dws.cli import output, windows
+from dws.cli.option_groups import examples
 from dws.cli.session import Decorator, Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
@@ -35,9 +36,7 @@ def _prefix_option(flag: str, meaning: str) -> Decorator:
     )  # fmt: skip
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws token --write /site/ --for 30d > site.token
   dws token --read /internal/ --read /_dws/ --for 8h
   dws token --deploy /blog --for 90d
@@ -47,8 +46,8 @@ Examples:
 With curl, keeping the token out of the process list:
   { printf 'Authorization: Bearer '; dws token --write /site/ --for 1h; } > site.header
   curl -H @site.header -T page.html http://127.0.0.1:8080/site/page.html
-"""
-)
+""")
+@click.command()
 @_prefix_option("--write", "Allow writing, removing and reading files under PREFIX")
 @_prefix_option("--read", "Allow reading private files under PREFIX")
 @_prefix_option("--deploy", "Allow deploying, releasing and rolling back sites at or under PREFIX")

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.history_text import first_lines, lock_json, lock_text
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import Conflict, NotFound
@@ -176,16 +177,14 @@ class _Series(Struct, array_like=True):
     count: int = 0
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws history /shop/prices.csv                     list the versions and removals of a file
   dws history /shop/ --summary                     find out when a mass removal began
   dws history /shop/.env --purge                   delete the kept versions of a file for good
   dws history /shop/.env --purge --version 3.17    delete only one of them
   dws history /shop/.env --purge --erase           also remove their bytes from the disks
-"""
-)
+""")
+@click.command()
 @click.argument("name")
 @click.option(
     "-n", "--limit", metavar="N", type=click.IntRange(min=0),

@@ -13,6 +13,7 @@ from dws.bulk.undo.plan import UndoChange, UndoKind
 from dws.bulk.undo.survey import UndoReport
 from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.history_text import NAMES_SHOWN, command_text, first_lines, undo_command
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.hazards import ALLOW_SECRET, Consent
@@ -32,15 +33,13 @@ _MEANINGS: Final = {
 }
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws undo /shop/ --to 10min                     bring /shop/ back to ten minutes ago
   dws undo /shop/ --to 'yesterday 18:00' --dry-run
   dws undo /shop/ --to 'before 2026-12-24T18:03:07.250113+01:00'
   dws undo /shop/prices.csv --version 3.17       make one version current again
-"""
-)
+""")
+@click.command()
 @click.argument("prefix")
 @click.option("--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="The version of one file to go back to.")
