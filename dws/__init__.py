@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from dws.sdk.config_calls import AccessKeyInfo as AccessKeyInfo
     from dws.sdk.config_calls import BucketInfo as BucketInfo
     from dws.sdk.config_calls import Credentials as Credentials
-    from dws.sdk.erase_calls import EraseResult as EraseResult
+    from dws.sdk.history_calls import EraseResult as EraseResult
     from dws.sdk.history_calls import HistoryEvent as HistoryEvent
     from dws.sdk.history_calls import PurgeResult as PurgeResult
     from dws.sdk.site_calls import SiteInfo as SiteInfo
@@ -97,8 +97,7 @@ _EXPORTS = {
     "dws.sdk.async_client": "AsyncClient connect_async",
     "dws.sdk.client": "Client OpenPage PageWriter Progress PutResult RemoveResult UploadResult connect",
     "dws.sdk.config_calls": "AccessKeyInfo BucketInfo Credentials",
-    "dws.sdk.erase_calls": "EraseResult",
-    "dws.sdk.history_calls": "HistoryEvent PurgeResult",
+    "dws.sdk.history_calls": "EraseResult HistoryEvent PurgeResult",
     "dws.sdk.site_calls": "SiteInfo SiteListing TrafficReport",
     "dws.sdk.transport.trace_hooks": "Observer",
     "dws.tenancy.audit": "AuditEntry",

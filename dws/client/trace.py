@@ -6,7 +6,7 @@ shows the actual network traffic, not an operation's own account of it. This mod
 
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -409,12 +409,6 @@ TAIL: Final = 6  # routine steps shown before each notable step, and at the end
 SHOWN_MAX: Final = 500  # after this many rows, only the end of the trace is shown
 
 
-class Routine(Protocol):
-    at_s: float
-    is_routine: bool
-    data_bytes: int
-
-
 class Elided(Struct):
     """A placeholder for omitted trace steps: their count, their data bytes, and the time of the last one."""
 
@@ -423,10 +417,7 @@ class Elided(Struct):
     at_s: float = 0.0
 
 
-AnyStep = TypeVar("AnyStep", bound=Routine)
-
-
-class Elision(Generic[AnyStep]):
+class Elision:
     """A filter that shortens a trace by replacing the middle of each run of similar rows with a placeholder.
 
     The first `head` and last `tail` rows of each run are kept, and so is every row that is not marked as
@@ -439,10 +430,10 @@ class Elision(Generic[AnyStep]):
         self._tail = tail
         self._left = shown_max
         self._head_left = head
-        self._held: deque[AnyStep] = deque()
+        self._held: deque[TraceStep] = deque()
         self._elided = Elided()
 
-    def take(self, step: AnyStep) -> list["AnyStep | Elided"]:
+    def take(self, step: TraceStep) -> list[TraceStep | Elided]:
         """Take the next row of `dws trace` output, and return the rows to print now. Repetitive rows, and
         rows past the output limit, are held back because a placeholder may replace them."""
         if self._left <= 0 or (step.is_routine and not self._head_left):
@@ -456,15 +447,15 @@ class Elision(Generic[AnyStep]):
         self._head_left = self._head
         return shown
 
-    def rest(self) -> list["AnyStep | Elided"]:
+    def rest(self) -> list[TraceStep | Elided]:
         """Flush and return the buffered rows. Call this at the end of the trace."""
-        shown: list[AnyStep | Elided] = [self._elided] if self._elided.steps else []
+        shown: list[TraceStep | Elided] = [self._elided] if self._elided.steps else []
         shown += self._held
         self._held.clear()
         self._elided = Elided()
         return shown
 
-    def _hold(self, step: AnyStep) -> list["AnyStep | Elided"]:
+    def _hold(self, step: TraceStep) -> list[TraceStep | Elided]:
         self._held.append(step)
         if len(self._held) > self._tail:
             left_out = self._held.popleft()

@@ -1,6 +1,7 @@
 """The operations of the fsspec file system: listing, opening, copying and removing pages."""
 
 import errno
+import inspect
 import io
 import logging
 import os
@@ -17,7 +18,7 @@ from typing import IO, Any, Final, Literal, NotRequired, TypedDict, cast
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
-from fsspec.core import get_compression
+from fsspec.core import get_compression, get_fs_token_paths
 from fsspec.implementations.local import make_path_posix, trailing_sep
 from fsspec.utils import stringify_path
 
@@ -33,12 +34,11 @@ from dws.bulk.review import FileChange
 from dws.bulk.uploads import hidden_files
 from dws.client.results import PutResult
 from dws.errors import BadName
-from dws.filesystem import urls
 from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
 from dws.hazards import Consent
-from dws.protocol.addresses import is_http_url, split_list
+from dws.protocol.addresses import FILE, is_http_url, split_list
 from dws.protocol.messages import ABSENT, Record, Span
 from dws.protocol.names import folders_above, name_error
 from dws.protocol.namespace import (
@@ -67,6 +67,10 @@ _log = logging.getLogger("dws.client")
 _BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options", "default_cache")
 _TEXT_OPTIONS: Final = ("encoding", "errors", "newline")
 _Paths = LocalPath | list[LocalPath]
+#: The first part of a URL names a balancer only if it has a port. Otherwise, it is a top-level folder.
+_URL: Final = re.compile(r"dws://(?:(?P<balancer>[^/]+:\d+)(?=/|$))?(?P<path>.*)", re.DOTALL)
+#: The number of stack frames from `check_url_in_list` up to `get_fs_token_paths`, including both.
+_FRAMES_MAX: Final = 5
 
 
 def check_targets(pairs: Sequence[tuple[str, str]], is_folder: Callable[[str], bool]) -> None:
@@ -143,24 +147,24 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return shared_client(*self._settings)
 
     def _checked_page_name(self, path: LocalPath) -> str:
-        if named := urls.balancer_of(path):
+        if named := balancer_of(path):
             own = self._client.balancer
             if is_http_url(own) or not set(split_list(named)) <= set(endpoints_of(own)):
                 raise ValueError(f"{path} is not in the cluster of this file system ({own})")
-        return urls.page_name(path)
+        return page_name(path)
 
     @classmethod
     def _strip_protocol(cls, path: LocalPath) -> str:
-        urls.check_url_in_list(path)
-        return urls.page_name(path)
+        check_url_in_list(path)
+        return page_name(path)
 
     @staticmethod
     def _get_kwargs_from_urls(path: str) -> dict[str, str]:
-        balancer = urls.balancer_of(path)
+        balancer = balancer_of(path)
         return {"balancer": balancer} if balancer else {}
 
     def unstrip_protocol(self, name: str) -> str:
-        return urls.url_of(name, self._balancer)
+        return url_of(name, self._balancer)
 
     def info(self, path: LocalPath, **_hints: object) -> Info:
         name = self._strip_protocol(path)
@@ -553,7 +557,7 @@ def _is_exclusive(mode: str) -> bool:
 
 def _folder(target: _Paths) -> str:
     """Return the folder to which the paths of `allow_secret` are relative."""
-    return "/" if isinstance(target, list) else urls.page_name(target)
+    return "/" if isinstance(target, list) else page_name(target)
 
 
 def _prefix(directory: str) -> str:
@@ -569,3 +573,43 @@ def _page_info(record: Record) -> Info:
 
 def _directory_info(name: str) -> Info:
     return Info(name=name, type="directory", size=0)
+
+
+def page_name(path: LocalPath) -> str:
+    """Return the page name in a path or URL."""
+    text: str = stringify_path(path)
+    url = _URL.fullmatch(text)
+    return "/" + (url["path"] if url else text).strip("/")
+
+
+def balancer_of(path: LocalPath) -> str | None:
+    """Return the endpoints that a URL names, separated by commas, or None if it names no balancer."""
+    url = _URL.fullmatch(stringify_path(path))
+    if url is None or not url["balancer"]:
+        return None
+    return ",".join(f"tcp://{address}" for address in split_list(url["balancer"]))
+
+
+def url_of(path: str, balancer: str | None) -> str:
+    """Return the URL of a path in the cluster of `balancer`. A URL that names a balancer keeps it."""
+    if balancer and is_http_url(balancer):
+        balancer = None  # a URL cannot name a gateway, or it could choose where DWS_TOKEN is sent
+    endpoints = split_list(balancer_of(path) or balancer or "")
+    if any(each.startswith(FILE) for each in endpoints):
+        endpoints = endpoints_of(",".join(endpoints))
+    return "dws://" + ",".join(each.removeprefix("tcp://") for each in endpoints) + page_name(path)
+
+
+def check_url_in_list(path: LocalPath) -> None:
+    """Raise ValueError if fsspec is about to use a URL from a list with another cluster's file system.
+
+    fsspec creates one file system for the first URL of a list, and drops the hosts of the other URLs by
+    calling a class method. It has no hook for a check, so the file system is taken from the call stack.
+    """
+    frame = inspect.currentframe()
+    for _ in range(_FRAMES_MAX):
+        if frame is None:
+            return
+        if frame.f_code is get_fs_token_paths.__code__ and "fs" in frame.f_locals:
+            frame.f_locals["fs"]._strip_protocol(path)  # noqa: SLF001
+        frame = frame.f_back

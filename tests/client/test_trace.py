@@ -386,7 +386,7 @@ class Row(Struct):
 
 
 def shown(rows: list[Row], **bounds: int) -> list[Row | Elided]:
-    elision: Elision[Row] = Elision(**bounds)
+    elision = Elision(**bounds)
     out = [step for row in rows for step in elision.take(row)]
     return out + elision.rest()
 

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.backup.ancestry.standing import standing_of
+from dws.backup.ancestry import record
+from dws.backup.ancestry.rules import Verdict
+from dws.backup.ancestry.standing import SPARED_DAYS, Standing, standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter
 from dws.backup.base.manifest import BackupFooter
 from dws.backup.base.retention import Retention
@@ -24,13 +26,12 @@ from dws.backup.targets import (
     is_new_directory,
     open_writer,
 )
-from dws.cli import exits, output
+from dws.cli import exits, output, prompts
 from dws.cli.backups.backup_key import cluster_keys
 from dws.cli.backups.options import TARGET, check_endpoint
-from dws.cli.backups.takeover import offer_takeover, takeover_options
 from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_command
+from dws.cli.session import Session, client_command, stacked
 from dws.doctor.rules.backup_bucket import bucket_warnings
 from dws.errors import ConfigError, DwsError, ErrorReason, NotAllowed, Unreachable
 from dws.hazards import ALLOW_LOSSES, Hazard, Unsafe
@@ -43,6 +44,13 @@ if TYPE_CHECKING:
     from dws.backup.encrypted.keys import WriteKey
 
 _count_option = partial(click.option, metavar="N", type=click.IntRange(min=1))
+takeover_options = stacked(
+    click.option(
+        "--take-over", is_flag=True,
+        help="Continue even if another cluster, or another copy of this one, made the newest backup.",
+    ),
+    prompts.yes_option,
+)  # fmt: skip
 
 
 @examples("""
@@ -294,3 +302,30 @@ def history_text(end: BackupFooter) -> str:
         return f"{text}; there was no version to leave out"
     omitted = output.counted(end.omitted_versions, "older version")
     return f"{text}; it leaves out {omitted} ({output.bytes_text(end.omitted_bytes or 0)})"
+
+
+def offer_takeover(client: Client, standing: Standing, *, take_over: bool, yes: bool) -> None:
+    """Take a target over if that is needed and wanted. Exit if the user declines.
+
+    A cluster that was restored from the newest backup needs no flag, because that is how a recovery ends.
+    """
+    is_restored = standing.verdict is Verdict.RESTORED
+    if not (standing.newest and standing.cause and (take_over or is_restored)):
+        return
+    output.warn(
+        output.printable(
+            f"{standing.cause}. After a takeover, a recovery gets only this cluster's files, and the other"
+            " cluster's backups fail, so this must not be a rehearsal or a clone. The existing backups"
+            f" stay for at least {SPARED_DAYS} days"
+        )
+    )
+    if not (yes or is_restored):
+        prompts.require_terminal("a takeover")
+    if not yes and prompts.has_terminal():
+        prompts.confirm_or_exit(f"take over {standing.target}?")
+    try:
+        record.take_over(client, standing.target, standing.newest)
+    except NotAllowed:
+        # A restored cluster may write in any case, so that a cron job with a read key survives a recovery.
+        if not is_restored:
+            raise

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from dws.auth import sending
 from dws.auth.profiles import Login, Profiles, load_profiles, profiles_file, save_profiles
 from dws.cli import output, prompts
-from dws.cli.key_check import is_admin_token
 from dws.cli.option_groups import examples
 from dws.cli.session import Decorator, Session, json_option, pass_session, setting_option
 from dws.cli.tenancy.credential_files import credential_text, read_credentials
 from dws.errors import ConfigError, GatewayUnreachable, Unreachable
 from dws.primitives.pasted import bare_credential, unquoted
 from dws.protocol.addresses import parse_origin
+from dws.sdk.tunnel.handshake import is_admin_token
 from dws.settings.declarations import DECLARED
 from dws.tenancy.records import TOKEN_PREFIX, token_of
 

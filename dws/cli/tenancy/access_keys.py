@@ -2,27 +2,31 @@
 
 import shlex
 import time
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
+from msgspec import to_builtins
 
+from dws.access.key_changes import ChangedRecord, KeyChanges
 from dws.access.policy import decide_right, has_ended
 from dws.access.principal import Action, FrontEnd, Principal
-from dws.cli import output, windows
+from dws.cli import exits, output, prompts, times, windows
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.session import Session, client_command, client_options, pass_session, stacked
 from dws.cli.tenancy.credential_files import read_credentials
-from dws.cli.tenancy.revocation import revoke
 from dws.cli.times import keep_seconds
-from dws.errors import NotFound, Refused
+from dws.errors import DwsError, NotAllowed, NotFound, OutcomeUnknown, Refused
 from dws.sdk.client import Client
 from dws.sdk.config_calls import Credentials, amend_access_key
+from dws.sdk.revocation import changes_by_key, revoke_descendants
+from dws.tenancy.audit import AuditEntry, time_text
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, AccessKey, view_of
+from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, AccessKey, token_of, view_of
 from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
 
@@ -214,9 +218,6 @@ def _amend(client: Client, name: str, detail: str, **changes: object) -> AccessK
     return client.internal.run(amend_access_key, name, changes, detail)
 
 
-access_key.add_command(revoke)
-
-
 def _grants_text(key: AccessKey, config: ClusterConfig) -> str:
     owner = Principal.of_key(FrontEnd.HTTP, key)
     ended = ", ".join(it for it in owner.folders(Action.READ, Action.DEPLOY) if has_ended(owner, it, config))
@@ -255,3 +256,124 @@ def _expiry_text(key: AccessKey) -> str:
     if key.why_invalid(time.time()):
         return "expired"
     return output.time_text(key.expires_at) if key.expires_at else "never"
+
+
+@examples("""
+  dws access-key revoke shop-ci
+  dws access-key revoke laptop --descendants --since 2d
+""")
+@access_key.command()
+@click.argument("name")
+@click.option(
+    "--descendants/--no-descendants", default=None,
+    help="Also revoke the keys that it made or changed, and theirs. By default, a terminal asks.",
+)  # fmt: skip
+@click.option(
+    "--since", metavar="TIME", type=times.moment,
+    help="Count only changes from this time on, and from 15 minutes earlier in case of a wrong clock.",
+)  # fmt: skip
+@prompts.dry_run_option
+@client_command
+def revoke(
+    session: Session, /, name: str, descendants: bool | None, since: float | None, dry_run: bool
+) -> int:
+    """Revoke an access key, with its token and its presigned URLs.
+
+    It then lists the keys and the settings that this key made or changed, directly or through those keys,
+    with the command that reverses each. Run it again to see what is left.
+    """
+    name, revoked = checked_key_name(name), list[str]()
+
+    def note(key: str) -> None:
+        revoked.append(key)
+        output.say(f"revoked the access key {output.printable(key)}")
+
+    with session.client() as client:
+        own = _own_key(session, client)
+        # The key ends before any slow listing or question, unless these need it.
+        if not (dry_run or name == own):
+            note(client.revoke_access_key(name).name)
+        try:
+            changes = client.internal.run(changes_by_key, name, since)
+        except DwsError as error:
+            if dry_run or descendants:
+                raise
+            changes = None
+            output.warn(f"cannot list what {name} has made or changed: {error}")
+        if changes and not dry_run:
+            asks = descendants is None and prompts.has_terminal() and bool(changes.keys.keys() - {own})
+            if asks:
+                prompts.preview(session, _key_lines(session, name, changes), asks=True)
+                exception = f", except {own}" if own in changes.keys else ""
+                descendants = prompts.ask(f"revoke these keys too{exception}?")
+            if descendants:
+                changes = client.internal.run(revoke_descendants, name, since, keep=own, on_revoked=note)
+        if name == own and not dry_run:
+            _revoke_own_key(session, client, name)
+            note(name)
+            login = f"dws login {session.gateway}"
+            output.warn(f"this command used that key; to sign in with another one, run `{login}`")
+        session.print_json({"revoked": revoked, "dry_run": dry_run, "changes": to_builtins(changes)})
+        if changes:
+            _show_changes(session, name, since, changes, own)
+    if dry_run:
+        output.say("this was a dry run; nothing was changed")
+    is_unfinished = descendants and not dry_run and changes and changes.keys.keys() - {own}
+    return exits.FAILED if is_unfinished else exits.OK
+
+
+def _own_key(session: Session, client: Client) -> str:
+    """Return the name of the access key with which this command is signed in, or ""."""
+    keys = (it.key for it in client.access_keys()) if session.gateway else ()
+    used = (it.name for it in keys if not it.revoked_at and session.token.startswith(token_of(it.id, "")))
+    return next(used, "")
+
+
+def _revoke_own_key(session: Session, client: Client, name: str) -> None:
+    from dws.sdk.tunnel.handshake import is_rejected  # direct connections need neither TLS nor WebSockets
+
+    try:
+        client.revoke_access_key(name)
+    except (NotAllowed, OutcomeUnknown):
+        # The gateway may close the tunnel before the reply has passed through it.
+        if not is_rejected(session.gateway, session.token):
+            raise
+    client.internal.set_exit_hook(None)  # the check of the other hosts would need the key
+
+
+def _show_changes(session: Session, name: str, since: float | None, changes: KeyChanges, own: str) -> None:
+    lines = [*_key_lines(session, name, changes)]
+    if changes.settings:
+        lines.append(f"settings that {name} or its descendants changed, which `dws undo` does not reverse:")
+        lines += (line for it in changes.settings for line in _record_lines(session, it))
+    prompts.preview(session, lines, asks=False)
+    if changes.keys.keys() - {own}:
+        period = () if since is None else ("--since", f"@{since}")
+        command = command_text(session, "access-key", "revoke", name, "--descendants", *period)
+        output.warn(output.printable(f"the listed keys are not revoked; to revoke all, run `{command}`"))
+    if own in changes.keys:
+        output.warn(f"{own} stays valid, because this command uses it; if it is not safe, revoke it by name")
+    if not changes.is_complete:
+        output.warn("there are too many changes to list them all; check `dws audit` and `dws access-key ls`")
+
+
+def _key_lines(session: Session, name: str, changes: KeyChanges) -> Iterator[str]:
+    if changes.keys:
+        yield f"keys that {name} or its descendants made or changed, and that are not revoked:"
+    for key in changes.keys.values():
+        yield from _record_lines(session, key)
+
+
+def _record_lines(session: Session, record: ChangedRecord) -> Iterator[str]:
+    yield f"  {record.description}"
+    changes = (("changed", it) for it in record.entries)
+    for label, entry in (("before", record.before), *changes, ("later", record.after)):
+        if entry:
+            yield f"    {label:8}{_entry_text(entry)}"
+    for index, words in enumerate(record.commands):
+        yield f"    {'or' if index else 'run':8}{command_text(session, *words)}"
+
+
+def _entry_text(entry: AuditEntry) -> str:
+    detail = f" ({entry.detail})" if entry.detail else ""
+    return f"{time_text(entry.at)} by {entry.by}: {entry.action} {entry.target}{detail}"

@@ -22,8 +22,7 @@ from dws.protocol.releases import is_state
 from dws.protocol.version_ids import UNISSUED, own_version
 from dws.runtime.spill import Sorter, difference
 from dws.sdk.client import Client
-from dws.sdk.erase_calls import EraseReport, run_erase
-from dws.sdk.history_calls import HistoryEvent, PurgeReport, each_event, run_purge
+from dws.sdk.history_calls import EraseReport, HistoryEvent, PurgeReport, each_event, run_erase, run_purge
 from dws.sdk.version_calls import find_by_id
 from dws.settings.moments import moment_text
 

@@ -3,11 +3,12 @@
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+from dws.auth.profiles import saved_token
 from dws.client.balancers import PROBE_S, LeaderTracker
 from dws.client.operation import Directory
 from dws.client.tunnel import GATEWAYS_BALANCER
-from dws.errors import GatewayUnreachable
-from dws.protocol.addresses import split_list
+from dws.errors import ConfigError, GatewayUnreachable, NotAllowed
+from dws.protocol.addresses import is_http_url, parse_origin, split_list
 from dws.protocol.messages import Error, Ping, Relay
 from dws.runtime.dns import Addresses
 
@@ -87,3 +88,24 @@ class LeaderDiscovery(LeaderTracker):
         if "," in where:
             return f"no answer from {where} for {tried_s:.0f} s: is a balancer running there?"
         return f"no answer from the balancer at {where} for {tried_s:.0f} s: is it running there?"
+
+
+def bridge_for(address: str, token: str | None, *, has_key: bool) -> "Bridge | None":
+    """Return a bridge if `address` is a gateway's URL. Raises DwsError if the credential does not fit."""
+    if not is_http_url(address):
+        if token:
+            raise ConfigError("a token works only with a gateway's URL, such as https://dws.example.org")
+        return None
+    if any(mark in address for mark in "@?#"):  # the URL is not quoted, because it may hold a token
+        raise ConfigError("a gateway's URL must have no user, password or query; pass the token as `token`")
+    try:
+        url = parse_origin(address)
+    except ValueError as error:
+        raise ConfigError(f"invalid gateway URL: {error}") from None
+    if has_key:
+        raise ConfigError(f"a client key does not work with {url}; pass an admin access key as `token`")
+    if not (token := (saved_token(url) if token is None else token).strip()):
+        raise NotAllowed(f"{url} requires an admin access key; pass it as `token`, or run `dws login {url}`")
+    from dws.sdk.tunnel.bridge import Bridge  # other clients need neither TLS nor WebSockets
+
+    return Bridge(url, token)

@@ -15,9 +15,8 @@ from dws.errors import Unreachable
 from dws.protocol import messages
 from dws.protocol.messages import Error, Ping, Relay
 from dws.sdk.transport.asyncio_rpc import LoopCalls, Replied
-from dws.sdk.transport.leader_discovery import LeaderDiscovery
+from dws.sdk.transport.leader_discovery import LeaderDiscovery, bridge_for
 from dws.sdk.transport.trace_hooks import Observer
-from dws.sdk.tunnel.choice import bridge_for
 from patterns.zeromq.curve import Secure
 
 #: The second byte (the tag length) of an encoded Error. Few other replies share it, so few need decoding.

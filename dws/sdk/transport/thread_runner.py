@@ -29,10 +29,9 @@ from dws.errors import NotAllowed, TimedOut
 from dws.protocol.limits import KIB
 from dws.protocol.messages import Digests, MalformedMessage, Read, decode_reply, encode
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
-from dws.sdk.transport.leader_discovery import LeaderDiscovery
+from dws.sdk.transport.leader_discovery import LeaderDiscovery, bridge_for
 from dws.sdk.transport.local_routes import OFFER_REQUEST, OFFER_TIMEOUT_S, PAGE_REQUESTS, LocalRoutes
 from dws.sdk.transport.trace_hooks import Observer, make_calls
-from dws.sdk.tunnel.choice import bridge_for
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.portable import Wakeup, make_wakeup

@@ -142,3 +142,20 @@ class Opener:
         if response.status == 403 and "insufficient_scope" in fields.get("www-authenticate", ""):
             raise NotAnAdmin(str(error))
         raise error
+
+
+def is_admin_token(url: str, token: str) -> bool:
+    """Return whether a valid token may manage the cluster. Raise DwsError if it is invalid or unchecked."""
+    try:
+        Opener(url, token).open().socket.close()
+    except NotAnAdmin:
+        return False
+    return True
+
+
+def is_rejected(url: str, token: str) -> bool:
+    try:
+        is_admin_token(url, token)
+    except NotAllowed:
+        return True
+    return False

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 
 from dws import errors
 from dws.cli import exits
-from dws.cli.diagnostics import trace_text
+from dws.cli.diagnostics.trace import describe
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.protocol.limits import MIB
@@ -321,4 +321,4 @@ SAYS = [
 
 @pytest.mark.parametrize(("message", "text"), SAYS, ids=lambda value: type(value).__name__)
 def test_message_description_includes_the_main_fields(message: Any, text: str) -> None:
-    assert trace_text.describe(message, NAMES) == text
+    assert describe(message, NAMES) == text
