@@ -315,18 +315,13 @@ def setting_option(setting: Setting) -> Decorator:
     )  # fmt: skip
 
 
-gateway_option = setting_option(DECLARED["gateway"])
+def setting_options(*keys: str) -> Decorator:
+    return stacked(*(setting_option(DECLARED[key]) for key in keys))
+
+
 keys_option = setting_option(DECLARED["keys"])
 #: The options of every command that connects to the cluster.
-client_options = stacked(
-    *(setting_option(DECLARED[key]) for key in ("balancer", "timeout_s", "place", "key", "keys", "profile")),
-    gateway_option,
-)
-#: The same options without --timeout, for a command that gives that flag another meaning.
-connection_options = stacked(
-    *(setting_option(DECLARED[key]) for key in ("balancer", "place", "key", "keys", "profile")),
-    gateway_option,
-)
+client_options = setting_options("balancer", "timeout_s", "place", "key", "keys", "profile", "gateway")
 json_option = click.option(
     "--json", is_flag=True, default=None, expose_value=False, callback=partial(_remember, "json"),
     help="Print data as JSON.",
@@ -348,5 +343,7 @@ def pass_session(command: Callable[Concatenate[Session, _P], _R]) -> Callable[_P
     return update_wrapper(run, command)
 
 
-#: Gives a command --json and the options for connecting, and passes the Session as its first argument.
-client_command = stacked(json_option, client_options, pass_session)
+#: Gives a command the options for connecting, and passes the Session as its first argument.
+text_command = stacked(client_options, pass_session)
+#: The same, for a command that also has --json.
+client_command = stacked(json_option, text_command)

@@ -591,15 +591,14 @@ class ClientCalls(ClientState):
 
         Raises NotFound if there are none, and Refused if all of them are running.
         """
-        forgotten: messages.Maintained = await self.internal.call(messages.ForgetFrontEnd(name))
-        return forgotten
+        return await self._maintain(messages.ForgetFrontEnd(name))
 
     async def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:
         """Start evening out the data stored per server, or `stop` doing so. `status` shows the progress."""
         reply: messages.Rebalancing = await self.internal.call(Rebalance(stop))
         return reply.status
 
-    async def _maintain(self, request: Drain | Pause | Resume | Forget) -> messages.Maintained:
+    async def _maintain(self, request: object) -> messages.Maintained:
         maintained: messages.Maintained = await self.internal.call(request)
         return maintained
 

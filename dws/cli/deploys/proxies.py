@@ -11,7 +11,7 @@ from dws.cli import output, prompts, times
 from dws.cli.deploys.certificate_wait import wait_for_hosts
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import examples, grouped
-from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
+from dws.cli.session import Session, client_command, json_option, pass_session, setting_options, stacked
 from dws.cli.tenancy.certificates import certificate_option
 from dws.primitives.pasted import checked_text
 from dws.primitives.units import is_off
@@ -97,7 +97,7 @@ _options = stacked(
         "--tls-name", metavar="NAME", callback=lambda _, __, name: "" if name and is_off(name) else name,
         help="The name in the certificate of an https:// upstream, or 'off' for that of its address.",
     ),
-    json_option, connection_options, pass_session,
+    json_option, setting_options("balancer", "place", "key", "keys", "profile", "gateway"), pass_session,
 )  # fmt: skip
 
 

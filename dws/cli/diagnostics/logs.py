@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from dws.cli import exits, output
 from dws.cli.gateway_reports import fetch_logs
 from dws.cli.option_groups import examples
-from dws.cli.session import Session, json_option, pass_session, setting_option, stacked
+from dws.cli.session import Session, json_option, pass_session, setting_options
 from dws.cli.times import since_option
 from dws.errors import BadName, NotAllowed, TimedOut, TryAgain, Unavailable, Unreachable
 from dws.host.logs.reader import read_logs
@@ -19,7 +19,6 @@ from dws.logs.entries import Entry, RequestEntry
 from dws.logs.filters import query_of
 from dws.logs.query import DEFAULT_LIMIT, LIMIT_MAX, Query
 from dws.logs.reading import LogPage, LogRequest
-from dws.settings.declarations import DECLARED
 
 _POLL_INTERVAL_S: Final = 1.0
 _TIMEOUT_S: Final = 15.0
@@ -54,7 +53,7 @@ Exit codes: 0 all hosts answered, 1 some did not, 4 none did.
 )  # fmt: skip
 @json_option
 # A client key cannot read the log, so --key is free to name an access key.
-@stacked(*(setting_option(DECLARED[it]) for it in ("balancer", "timeout_s", "keys", "profile", "gateway")))
+@setting_options("balancer", "timeout_s", "keys", "profile", "gateway")
 @pass_session
 def logs(
     session: Session, /, has_routine: bool, follow: bool, site: str | None, bucket: str | None,

@@ -20,7 +20,7 @@ from dws.cli.files.written_files import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
-from dws.cli.session import Session, client_options, pass_session
+from dws.cli.session import Session, text_command
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
 from dws.hazards import Hazard
 from dws.primitives.printable import shell_word
@@ -75,8 +75,7 @@ class _Plan(NamedTuple):
 @click.option("--at", metavar="TIME", type=times.moment, help=f"Get an earlier time, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="Get this version of one file.")
 @prompts.yes_option
-@client_options
-@pass_session
+@text_command
 def get(
     session: Session, /, names: tuple[str, ...], recursive: bool, to: str | None, skip_unfit: bool,
     at: float | None, version: str, yes: bool,

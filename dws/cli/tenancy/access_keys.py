@@ -17,7 +17,7 @@ from dws.cli import exits, output, prompts, times, windows
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
-from dws.cli.session import Session, client_command, client_options, pass_session, stacked
+from dws.cli.session import Session, client_command, stacked, text_command
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds
 from dws.errors import DwsError, NotAllowed, NotFound, OutcomeUnknown, Refused
@@ -188,8 +188,7 @@ def ls(session: Session, /) -> None:
 
 @access_key.command(epilog="\b\nExamples:\n  dws access-key unrestrict old-app\n")
 @click.argument("name")
-@client_options
-@pass_session
+@text_command
 def unrestrict(session: Session, /, name: str) -> None:
     """Give an imported access key the minor rights that its grants include.
 

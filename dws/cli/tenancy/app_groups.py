@@ -7,7 +7,7 @@ import click
 from dws.apps.groups import GroupEditor
 from dws.cli import output, windows
 from dws.cli.option_groups import examples
-from dws.cli.session import Decorator, Session, client_command, client_options, pass_session
+from dws.cli.session import Decorator, Session, client_command, text_command
 from dws.cli.tenancy.group_options import hash_by_option
 from dws.errors import NotConfigured
 from dws.protocol.messages import to_plain
@@ -54,8 +54,7 @@ def ls(session: Session, /, prefix: str) -> None:
 @_prefix_argument
 @_groups_argument
 @hash_by_option
-@client_options
-@pass_session
+@text_command
 def add(session: Session, /, prefix: str, groups: tuple[str, ...], hash_by: str | None) -> None:
     """Add groups before they start, or bring back a removed group.
 
@@ -70,8 +69,7 @@ def add(session: Session, /, prefix: str, groups: tuple[str, ...], hash_by: str 
 @app_group.command(epilog="\b\nExamples:\n  dws app-group rm /shop east\n")
 @_prefix_argument
 @_groups_argument
-@client_options
-@pass_session
+@text_command
 def rm(session: Session, /, prefix: str, groups: tuple[str, ...]) -> None:
     """Remove stopped groups, and give their accounts to the other groups."""
     with session.client() as client:

@@ -10,7 +10,7 @@ import click
 from dws.cli import output, prompts
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import examples
-from dws.cli.session import Session, client_command, client_options, pass_session
+from dws.cli.session import Session, client_command, text_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.primitives.pasted import unquoted
 from dws.tenancy.certificates import CertificateInfo, certificate_document
@@ -63,8 +63,7 @@ def ls(session: Session, /) -> None:
 @click.argument("chain", type=LocalPath(path_type=Path))
 @click.argument("private_key", required=False, type=LocalPath(path_type=Path))
 @prompts.allow_losses_option
-@client_options
-@pass_session
+@text_command
 def attach(session: Session, /, host: str, chain: Path, private_key: Path | None, allow_losses: bool) -> None:
     """Serve your own certificate for a host name or a wildcard.
 
@@ -85,8 +84,7 @@ def attach(session: Session, /, host: str, chain: Path, private_key: Path | None
 
 @cert.command(epilog="\b\nExamples:\n  dws cert rm shop.example.org\n")
 @click.argument("host")
-@client_options
-@pass_session
+@text_command
 def rm(session: Session, /, host: str) -> None:
     """Delete a certificate and its private key, without revoking it.
 
@@ -100,8 +98,7 @@ def rm(session: Session, /, host: str) -> None:
 @cert.command(epilog="\b\nExamples:\n  dws cert renew shop.example.org\n  dws cert renew --all\n")
 @click.argument("hosts", metavar="[HOST]...", nargs=-1)
 @click.option("--all", "wants_all", is_flag=True, help="Renew every certificate that was ordered.")
-@client_options
-@pass_session
+@text_command
 def renew(session: Session, /, hosts: tuple[str, ...], wants_all: bool) -> None:
     """Replace ordered certificates before they are due, for example after a change of authority.
 
@@ -120,8 +117,7 @@ def renew(session: Session, /, hosts: tuple[str, ...], wants_all: bool) -> None:
 
 @cert.command(epilog="\b\nExamples:\n  dws cert retry shop.example.org\n")
 @click.argument("host")
-@client_options
-@pass_session
+@text_command
 def retry(session: Session, /, host: str) -> None:
     """Repeat a failed order now, for example after correcting a DNS record."""
     with session.client() as client:
@@ -130,8 +126,7 @@ def retry(session: Session, /, host: str) -> None:
 
 
 @cert.command(epilog="\b\nExamples:\n  dws cert root > dws-root.crt\n")
-@client_options
-@pass_session
+@text_command
 def root(session: Session, /) -> None:
     """Print the root certificate of the cluster's own authority.
 
@@ -149,8 +144,7 @@ def root(session: Session, /) -> None:
 )
 @click.argument("key_id", required=False)
 @click.option("--remove", is_flag=True, help="Delete the stored key.")
-@client_options
-@pass_session
+@text_command
 def bind(session: Session, /, key_id: str | None, remove: bool) -> None:
     """Store the key for an authority that needs external account binding (EAB).
 
@@ -189,8 +183,7 @@ def dns() -> None:
     "--name-server", "name_servers", metavar="HOST[:PORT]", multiple=True,
     help="Ask this server instead of the host's resolver and the zone's NS records. Repeatable.",
 )  # fmt: skip
-@client_options
-@pass_session
+@text_command
 def add_provider(
     session: Session, /, domain: str, provider: str, options: tuple[str, ...], name_servers: tuple[str, ...]
 ) -> None:
@@ -219,8 +212,7 @@ def list_providers(session: Session, /) -> None:
 
 @dns.command("rm", epilog="\b\nExamples:\n  dws cert dns rm example.org\n")
 @click.argument("domain")
-@client_options
-@pass_session
+@text_command
 def remove_provider(session: Session, /, domain: str) -> None:
     """Delete a DNS provider. Its names return to HTTP-01, and its wildcards are no longer renewed."""
     with session.client() as client:

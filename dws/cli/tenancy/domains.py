@@ -7,7 +7,7 @@ import click
 
 from dws.cli import output, prompts, windows
 from dws.cli.option_groups import examples
-from dws.cli.session import Session, client_command, client_options, pass_session
+from dws.cli.session import Session, client_command, text_command
 from dws.cli.tenancy.certificates import certificate_option, explain_certificates
 from dws.cli.times import keep_seconds
 from dws.primitives.plurals import counted
@@ -163,8 +163,7 @@ def set_(
 @domain.command(epilog="\b\nExamples:\n  dws domain rm shop.example.org\n")
 @click.argument("host")
 @prompts.allow_public_option
-@client_options
-@pass_session
+@text_command
 def rm(session: Session, /, host: str, allow_public: bool) -> None:
     """Remove a domain with its rules, aliases and proxies. Its files stay."""
     with session.client() as client:

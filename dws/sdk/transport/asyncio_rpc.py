@@ -16,7 +16,7 @@ import zmq
 from dws.errors import DwsError, Unreachable
 from dws.protocol import messages
 from dws.protocol.messages import Error, encode
-from dws.sdk.transport.trace_hooks import PENDING_MAX, Observer, make_calls
+from dws.sdk.transport.trace_hooks import Observer, make_calls
 from patterns.errors import LocalError
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
@@ -49,7 +49,6 @@ class LoopCalls:
         loop: asyncio.AbstractEventLoop,
         context: "zmq.Context[zmq.Socket[bytes]] | None" = None,
         *,
-        pending_max: int = PENDING_MAX,
         secure: Secure | None = None,
         rng: random.Random | None = None,
         observer: Observer | None = None,
@@ -62,7 +61,7 @@ class LoopCalls:
         self.context = context or make_context()
         first_id = (rng or random).getrandbits(63)
         self._calls: Calls[Replied] = make_calls(
-            self.context, first_id, self._socket_changed, observer, secure, pending_max=pending_max,
+            self.context, first_id, self._socket_changed, observer, secure,
             connect=bridge.connect if bridge else None,
         )  # fmt: skip
         self.expired = 0

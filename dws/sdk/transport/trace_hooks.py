@@ -45,8 +45,8 @@ class Observer(Protocol):
 class _ObservedRequester(Requester[Tag]):
     """Tracks pending requests, and reports their timeouts and late replies to an observer."""
 
-    def __init__(self, first_id: int, observer: Observer, pending_max: int) -> None:
-        super().__init__(first_id, pending_max=pending_max, learn_realm=True)
+    def __init__(self, first_id: int, observer: Observer) -> None:
+        super().__init__(first_id, pending_max=PENDING_MAX, learn_realm=True)
         self.last_id = 0
         self.endpoint = ""
         self.observer = observer
@@ -107,15 +107,14 @@ def make_calls(
     observer: Observer | None,
     secure: Secure | None,
     used: "Callable[[zmq.Socket[bytes]], None]" = nobody_to_tell,
-    pending_max: int = PENDING_MAX,
     connect: Connect | None = None,
 ) -> Calls[Tag]:
     """Create a client's request/reply layer, with tracing hooks only if there is an observer."""
     requester: Requester[Tag]
     if observer is None:
-        kind, requester = Calls[Tag], Requester(first_id, pending_max=pending_max, learn_realm=True)
+        kind, requester = Calls[Tag], Requester(first_id, pending_max=PENDING_MAX, learn_realm=True)
     else:
-        kind, requester = ObservedCalls[Tag], _ObservedRequester(first_id, observer, pending_max)
+        kind, requester = ObservedCalls[Tag], _ObservedRequester(first_id, observer)
     return kind(
         context,
         requester,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.client.batching.put_batcher import JOINED_MAX_BYTES, REJOIN_WAIT_S, STALLED_WAIT_S, PutBatcher
+from dws.client.batching.coalescer import JOINED_MAX_BYTES, REJOIN_WAIT_S, STALLED_WAIT_S, PutBatcher
 from dws.protocol.limits import BATCH_MAX_PAGES
 
 

@@ -102,11 +102,12 @@ def test_invalid_endpoint_raises_unreachable() -> None:
         run(lambda calls: calls.ask("nonsense", Ping(), WITHIN_S))
 
 
-def test_requests_over_the_bound_are_refused(peer: Answering) -> None:
+def test_requests_over_the_bound_are_refused(peer: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dws.sdk.transport.trace_hooks.PENDING_MAX", 2)
     peer.answer = lambda number: None
 
     async def main() -> None:
-        calls = LoopCalls(asyncio.get_running_loop(), pending_max=2)
+        calls = LoopCalls(asyncio.get_running_loop())
         waiting = [calls.ask(peer.endpoint, Ping(), 0.1) for _ in range(2)]
         with pytest.raises(Unreachable, match="too many"):
             calls.ask(peer.endpoint, Ping(), 0.1)
