@@ -31,7 +31,8 @@ def test_help_states_the_purpose_explains_the_common_commands_and_names_all_othe
     assert "websites" in purpose
     common = re.findall(r"^  (\S+)", first, re.MULTILINE)
     assert {"setup", "deploy", "put", "doctor"} <= set(common) and len(common) <= 16
-    assert all(f"{name} {program.commands[name].help}" in " ".join(first.split()) for name in common)
+    unwrapped = " ".join(first.split()).replace("- ", "-")
+    assert all(f"{name} {program.commands[name].help}" in unwrapped for name in common)
     groups = [re.split(r"  +", row)[2].split(", ") for row in rest.splitlines()[1:]]
     assert sorted(common + [name for group in groups for name in group]) == sorted(COMMANDS)
     assert len(COMMANDS) == 52 and max(map(len, groups)) <= 8
