@@ -172,7 +172,7 @@ def test_every_help_has_examples(run: Run, command: list[str]) -> None:
 
 
 #: The word "page" in any other use means a stored file.
-ALLOWED_PAGES = r"(web|HTML|error|index|home|front)[ -]pages?|page store|--[a-z-]*pages?|page\.html|pages}"
+ALLOWED_PAGES = r"([Ww]eb|HTML|error|index|home|front)[ -]pages?|page store|--[a-z-]*pages?|page\.html|pages}"
 #: These commands are for developers, who know the internal term.
 FOR_DEVELOPERS = ("sim",)
 
