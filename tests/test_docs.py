@@ -240,7 +240,7 @@ def test_the_public_names_exist() -> None:
 
 def test_documented_size_of_the_example_site_matches_its_files() -> None:
     sizes = [path.stat().st_size for path in (ROOT / "examples/site/docs").rglob("*") if path.is_file()]
-    assert f"{len(sizes)} pages, {sum(sizes)} bytes" in PYTHON.read_text("utf-8")
+    assert f"{len(sizes)} files, {sum(sizes)} bytes" in PYTHON.read_text("utf-8")
 
 
 def test_readme_performance_figures_appear_in_the_detailed_docs() -> None:

@@ -81,6 +81,141 @@ the report of 2030-01-31 is ready
 $ python named.py 2030-01-31
 the report of 2030-01-31 is ready
 """
+# These features have no program there either.
+PROGRAMS["shrink.py"] = """\
+import re
+import sys
+from pathlib import Path
+
+from patterns.easy import GiveUp, JobQueue, Producer, Worker
+
+QUEUE = "tcp://127.0.0.1:5623"
+worker = Worker(QUEUE)
+
+
+@worker.task
+def shrink(picture: bytes) -> bytes:
+    if not (head := re.match(rb"P5(?:\\s|#.*\\n)+(\\d+)\\s+\\d+\\s+255\\s", picture)):
+        raise GiveUp("not an 8-bit PGM image")
+    width = int(head[1])
+    rows = [picture[at : at + width : 2] for at in range(head.end(), len(picture), 2 * width)]
+    return b"P5 %d %d 255\\n" % (len(rows[0]), len(rows)) + b"".join(rows)
+
+
+if sys.argv[1:] == ["queue"]:
+    JobQueue(QUEUE, "shrink.sqlite").run()
+elif sys.argv[1:] == ["work"]:
+    worker.run()
+else:
+    with Producer(QUEUE) as producer:
+        jobs = {producer.submit(shrink, path.read_bytes(), tries=3): path for path in map(Path, sys.argv[1:])}
+        for count, job in enumerate(producer.finished(jobs), 1):
+            jobs[job].with_suffix(".small.pgm").write_bytes(job.result())
+            print(f"{count} of {len(jobs)}: {jobs[job]}")
+"""
+SESSIONS["shrink.py"] = """\
+$ python -c "for name in 'ab': open(name + '.pgm', 'wb').write(b'P5 256 256 255 ' + bytes(range(256)) * 256)"
+$ python shrink.py queue &
+$ python shrink.py work &
+$ python shrink.py a.pgm b.pgm
+1 of 2: a.pgm
+2 of 2: b.pgm
+"""
+PROGRAMS["config.py"] = """\
+import sys
+
+from patterns.easy import Client, Publisher, Service, Subscriber
+
+ENDPOINT, CHANGES = "tcp://127.0.0.1:5621", "tcp://127.0.0.1:5622"
+
+match sys.argv[1:]:
+    case ["serve"]:
+        with Publisher(ENDPOINT, "config.sqlite", initial={"host": "db1", "log": "info"}) as publisher:
+            service = Service(CHANGES)
+            service.method(publisher.publish)
+            service.run()
+    case ["set", name, value]:
+        with Client(CHANGES) as client:
+            client.call("publish", name, value)
+    case ["show" | "follow" as role]:
+        with Subscriber[str](ENDPOINT) as subscriber:
+            config = subscriber.snapshot()
+            print(config)
+            if role == "follow":
+                for update in subscriber:
+                    config[update.topic] = update.value
+                    print(config)
+"""
+SESSIONS["config.py"] = """\
+$ python config.py serve &
+$ python config.py show
+{'host': 'db1', 'log': 'info'}
+$ python config.py set log debug
+$ python config.py show
+{'host': 'db1', 'log': 'debug'}
+"""
+PROGRAMS["nightly.py"] = """\
+import sys
+
+from patterns.easy import JobQueue, Producer, Worker
+
+QUEUE = "tcp://127.0.0.1:5624"
+worker = Worker(QUEUE)
+
+
+@worker.task
+def report(kind: str) -> None:
+    print("making the report of", kind)
+
+
+match sys.argv[1:]:
+    case ["queue"]:
+        JobQueue(QUEUE, "nightly.sqlite").run()
+    case ["work"]:
+        worker.run()
+    case [kind]:
+        with Producer(QUEUE) as producer:
+            producer.with_options(every_s=24 * 3600, offset_s=3 * 3600).submit_as("report", report, kind)
+            print([(job.task, job.arguments) for job in producer.waiting_jobs() if job.every_s])
+"""
+SESSIONS["nightly.py"] = """\
+$ python nightly.py queue &
+$ python nightly.py work &
+$ python nightly.py sales
+[('report', ['sales'])]
+$ python nightly.py orders
+[('report', ['orders'])]
+"""
+PROGRAMS["later.py"] = """\
+import time
+
+from patterns.easy import HandlerError, JobQueue, Producer, Worker
+
+QUEUE = "tcp://127.0.0.1:5625"
+worker = Worker(QUEUE)
+
+
+@worker.task
+def count(steps: int) -> None:
+    for _ in range(steps):
+        time.sleep(0.1)
+
+
+with JobQueue(QUEUE), worker, Producer(QUEUE) as producer:
+    job_id = producer.with_options(delay_s=3600).submit(count, 1).id.hex()
+    print("unfinished:", producer.queue_length())
+    print("cancelled:", producer.job(job_id).cancel())
+    try:
+        producer.with_options(time_limit_s=0.5).submit(count, 10_000).result()
+    except HandlerError as error:
+        print(error)
+"""
+SESSIONS["later.py"] = """\
+$ python later.py
+unfinished: 1
+cancelled: True
+TimeLimitExceeded: the job exceeded its time limit of 0.5 s
+"""
 LINES_MAX = 30
 #: Programs whose figures are others each time.
 VARYING = ("send.py", "ticker.py")
