@@ -10,7 +10,6 @@ from typing import Final
 
 import click
 
-from dws.access.replaced_pages import was_served
 from dws.cli import output
 from dws.cli.history_text import command_text
 from dws.cli.session import Session
@@ -122,6 +121,8 @@ def resolve_served_page(client: Client, name: str, others: Sequence[str]) -> str
 
 
 def _stored_as(client: Client, site: str, state: SiteState, release: Release, name: str) -> str | None:
+    from dws.access.replaced_pages import was_served  # `dws ls` and `dws get` start without it
+
     if not release.manifest:
         page, state_page = client.stat([name, state_name(site)])
         if page is None or state_page is None:
