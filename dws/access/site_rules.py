@@ -427,7 +427,7 @@ def _parse_redirects(data: bytes, errors: _Errors) -> list[RedirectRule]:
             if not UNREADABLE.search(rule := line.partition(" #")[0]):
                 rules.append(_parse_redirect(line)._replace(where=where))
             elif (status := _DENIAL.search(rule)) and ":splat" not in rule:
-                errors.append(f"{where}: the rule may protect pages, so all that it may mean are blocked")
+                errors.append(f"{where}: the rule may protect files, so all that it may mean are blocked")
                 rules.append(_denial(rule.strip(_BLANKS), is_forced="!" in status[0])._replace(where=where))
         except ValueError as error:
             errors.append(f"{where}: {error}")
@@ -542,11 +542,11 @@ class _HeadersFile:
                     errors.append(f"{where}: {error}")
         text = decode_text(data)
         if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, text.splitlines()))):
-            reason = "a Basic-Auth rule may be in the unread part, so all pages are blocked"
+            reason = "a Basic-Auth rule may be in the unread part, so all files are blocked"
             self._blocked = unread[0] = f"{unread[0]}; {reason}"
         elif "\0" in text and any(map(_PASSWORD.search, text.replace("\0", "").splitlines())):
             # This happens when PowerShell appends UTF-16 to a file, for example.
-            self._blocked = "_headers: the file has passwords and NUL bytes, so all pages are blocked"
+            self._blocked = "_headers: the file has passwords and NUL bytes, so all files are blocked"
             unread.append(self._blocked)
         errors[:0] = unread
         errors.is_truncated |= unread.is_truncated
@@ -585,13 +585,13 @@ class _HeadersFile:
         name = "".join(name.lower().split())
         self._auth_lines.setdefault(self._path, where)
         if self._path is None or "/" in name:
-            self._blocked = f"{where}: Basic-Auth does not follow a valid path, so all pages are blocked"
+            self._blocked = f"{where}: Basic-Auth does not follow a valid path, so all files are blocked"
             self._errors.append(self._blocked)
         elif name == "!basic-auth" and not value:
             if not self._is_path_uncertain:
                 self._auth_rules.setdefault(self._path, None)
         elif self._is_path_uncertain or UNREADABLE.search(text):
-            error = f"{where}: this rule or its path is not UTF-8 text, so the pages of that path are blocked"
+            error = f"{where}: this rule or its path is not UTF-8 text, so the files of that path are blocked"
             self._auth_rules[self._path] = AuthRule(error=error, overrides=self._is_path_uncertain)
             self._errors.append(error)
         else:
@@ -599,7 +599,7 @@ class _HeadersFile:
             try:
                 rule = rule._replace(digests=rule.digests | digests_of(value if name == "basic-auth" else ""))
             except ValueError as error:
-                rule = AuthRule(error=f"{where}: {error}; the pages of this path are blocked")
+                rule = AuthRule(error=f"{where}: {error}; the files of this path are blocked")
                 self._errors.append(rule.error)
             self._auth_rules[self._path] = rule
 

@@ -262,7 +262,7 @@ class _Matcher:
             return ReleaseData()
         if self._root_backend and (table.host or not is_reserved(name)):
             return (yield from self._backend(self._root_backend))
-        refusal = Refusal(name_error_status(name), f"the page name {problem}")
+        refusal = Refusal(name_error_status(name), f"the file name {problem}")
         return refusal if visit.is_read else WrongMethod()
 
     def _name_error(self, name: str) -> str | None:

@@ -64,17 +64,17 @@ _EVENTS_MAX: Final = 200
 #: Metric name, help text, field of ClusterStatus.
 _CLUSTER_GAUGES: Final = (
     ("dws_epoch", "The balancer's generation number, which increases at each start.", "epoch"),
-    ("dws_pages", "Number of visible pages.", "pages"),
-    ("dws_visible_bytes", "Total size of all visible pages, not counting replicas.", "bytes_visible"),
+    ("dws_pages", "Number of visible files.", "pages"),
+    ("dws_visible_bytes", "Total size of all visible files, not counting replicas.", "bytes_visible"),
     ("dws_kept_versions", "Number of replaced and removed versions that buckets keep.", "kept_versions"),
     ("dws_kept_bytes", "Total size of all kept versions, not counting replicas.", "kept_bytes"),
-    ("dws_copies_wanted", "Default number of copies of each page.", "copies"),
+    ("dws_copies_wanted", "Default number of copies of each file.", "copies"),
     ("dws_open_batches", "Uploads and deletions that are not yet committed or aborted.", "open_batches"),
-    ("dws_garbage_records", "Obsolete page copies that servers have yet to delete.", "garbage"),
+    ("dws_garbage_records", "Obsolete file copies that servers have yet to delete.", "garbage"),
     ("dws_balancer_uptime_seconds", "Time since the balancer started.", "uptime_s"),
 )
 _SERVER_GAUGES: Final = (
-    ("dws_server_pages", "Number of page records stored on the server.", "pages"),
+    ("dws_server_pages", "Number of file records stored on the server.", "pages"),
     ("dws_server_stored_bytes", "Bytes stored on the server.", "bytes_stored"),
     ("dws_server_metadata_bytes", "Disk space of dws's metadata beside the server.", "metadata_bytes"),
     ("dws_server_free_bytes", "Space available for uploads on the server.", "bytes_free"),
@@ -84,7 +84,7 @@ _SERVER_GAUGES: Final = (
     ("dws_server_period_visits", "Visits so far in the current statistics period.", "visits"),
     ("dws_server_last_period_visits", "Visits in the previous statistics period.", "visits_last_period"),
     ("dws_server_waiting_requests", "Queued requests at the last heartbeat.", "waiting"),
-    ("dws_server_service_seconds", "Time that the server needs to serve one page.", "service_s"),
+    ("dws_server_service_seconds", "Time that the server needs to serve one file.", "service_s"),
     ("dws_server_probe_rtt_seconds", "Round-trip time of the balancer's probes.", "rtt_s"),
     ("dws_server_download_load_seconds", "Load score; reads prefer the lowest server.", "download_load_s"),
     ("dws_server_upload_load_ratio", "Load score for upload placement, relative to the mean.", "upload_load"),
@@ -92,9 +92,9 @@ _SERVER_GAUGES: Final = (
     ("dws_server_last_heartbeat_age_seconds", "Time since the last heartbeat.", "last_beat_age_s"),
 )
 _SERVER_COUNTERS: Final = (
-    ("dws_server_served_pages", "Pages, or chunks of large pages, that the server sent.", "served"),
-    ("dws_server_failed_requests", "Page requests that failed on the server.", "failed"),
-    ("dws_server_sent_bytes", "Page bytes that the server sent.", "bytes_sent"),
+    ("dws_server_served_pages", "Files, or chunks of large files, that the server sent.", "served"),
+    ("dws_server_failed_requests", "File requests that failed on the server.", "failed"),
+    ("dws_server_sent_bytes", "File bytes that the server sent.", "bytes_sent"),
 )
 #: Metric name, help text, field of AppStatus.
 _APP_GAUGES: Final = (
@@ -230,10 +230,10 @@ def _certificate_metric(stats: Sequence[NodeStatsAre], gateway: str, gateway_end
 
 
 def _gateway_metrics(gateway: str, redirects: GatewayStats) -> Iterator[Metric]:
-    text = "Time that the gateway took to redirect or serve a page request, including the lookup."
+    text = "Time that the gateway took to redirect or serve a file request, including the lookup."
     times = {(gateway,): (redirects.counts, redirects.total_s)}
     yield _histogram("dws_gateway_redirect_seconds", text, ["gateway"], times)
-    text = "Page requests that the gateway failed to redirect or serve."
+    text = "File requests that the gateway failed to redirect or serve."
     yield _counter("dws_gateway_failed_redirects", text, ["gateway"], {(gateway,): redirects.failures})
 
 
@@ -242,7 +242,7 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     yield InfoMetricFamily("dws_cluster", "The cluster's ID and load balancing policy.", about)
     for name, text, field in _CLUSTER_GAUGES:
         yield GaugeMetricFamily(name, text, getattr(status, field))
-    text = "Number of pages and kept versions, grouped by how many copies they have on live servers."
+    text = "Number of files and kept versions, grouped by how many copies they have on live servers."
     copies = {(label,): count for label, count in zip(_COPIES, status.page_copies, strict=True)}
     yield _gauge("dws_pages_by_copies", text, ["copies"], copies)
     refused_bytes = max([status.refused_bytes, *(server.refused_bytes for server in status.servers)])
@@ -250,8 +250,8 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     yield GaugeMetricFamily("dws_refused_upload_bytes", text, refused_bytes)
     open_orders = status.counters.get("orders open", 0)
     yield GaugeMetricFamily("dws_open_orders", "Replica copies and deletions in progress.", open_orders)
-    yield CounterMetricFamily("dws_looked_up_names", "Page names looked up at the balancer.", status.lookups)
-    text = "Jobs sent over PUSH/PULL that tell a web server to copy pages from another."
+    yield CounterMetricFamily("dws_looked_up_names", "File names looked up at the balancer.", status.lookups)
+    text = "Jobs sent over PUSH/PULL that tell a web server to copy files from another."
     yield CounterMetricFamily("dws_backup_jobs_sent", text, status.backup_jobs_sent)
 
 
@@ -259,10 +259,10 @@ def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:
     apart = status.separation
     lacking = sum(max(0, page.wanted - page.copies) for page in status.hot)
     for name, text, value in (
-        ("dws_too_near_pages", "Pages whose copies should be spread over failure domains.", apart.too_near),
-        ("dws_too_near_bytes", "Total size of the pages in dws_too_near_pages.", apart.too_near_bytes),
-        ("dws_hot_pages", "Hot (heavily requested) pages, excluding private ones.", len(status.hot)),
-        ("dws_hot_missing_copies", "Extra copies of hot pages that are not created yet.", lacking),
+        ("dws_too_near_pages", "Files whose copies should be spread over failure domains.", apart.too_near),
+        ("dws_too_near_bytes", "Total size of the files in dws_too_near_pages.", apart.too_near_bytes),
+        ("dws_hot_pages", "Hot (heavily requested) files, excluding private ones.", len(status.hot)),
+        ("dws_hot_missing_copies", "Extra copies of hot files that are not created yet.", lacking),
     ):
         yield GaugeMetricFamily(name, text, value)
     text = "Bytes copied to spread replicas over failure domains."
@@ -322,7 +322,7 @@ def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAr
         yield _gauge(name, text, labels, values)
     for name, text, field in _SERVER_COUNTERS:
         yield _counter(name, text, labels, _column(named, field))
-    text = "The server's response time for page requests."
+    text = "The server's response time for file requests."
     times = _by_name((it.name, (it.response, it.counters.get("response s"))) for it in stats)
     yield _histogram("dws_server_response_seconds", text, labels, times)
 
@@ -352,7 +352,7 @@ def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
 def _site_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
     """Yield each site's traffic per web server. A sum would decrease when one restarts, breaking counters."""
     labels = ["site", "server"]
-    text = "HTTP requests for the site's pages. Each is counted at one web server."
+    text = "HTTP requests for the site's files. Each is counted at one web server."
     requests = CounterMetricFamily("dws_site_requests", text, labels=labels)
     sent = CounterMetricFamily("dws_site_sent_bytes", "Response body bytes of those requests.", labels=labels)
     for server, sites in _by_name((it.name, it.sites) for it in stats).items():

@@ -34,7 +34,7 @@ class BodyLimits(Struct, frozen=True, kw_only=True):
 
 
 def too_large(limit_bytes: int) -> HttpError:
-    return HttpError(413, f"request body too large (limit: {limit_bytes:,} bytes per page)")
+    return HttpError(413, f"request body too large (limit: {limit_bytes:,} bytes per file)")
 
 
 class LentSocket:

@@ -355,14 +355,14 @@ class Gateway(Application):
             name += INDEX
         problem = page_name_error(name) if request.has_utf8_path else NOT_UTF8
         if problem:
-            request.reason = f"the page name {problem}"
+            request.reason = f"the file name {problem}"
             body = {"name": name[:NAME_MAX_BYTES], "error": request.reason}
             request.response_bytes(name_error_status(name), JSON_HEADERS, _json.encode(body))
             return
         page, _ = await self.pipeline.resolver.as_shown(name)
         explanation = page and await self.link.lookups.ask(Why(page.name, self._settings.place))
         if not isinstance(explanation, Because) or not explanation.version:
-            request.reason = "there is no such page"
+            request.reason = "there is no such file"
             body = {"name": name, "error": request.reason}
             request.response_bytes(404, JSON_HEADERS, _json.encode(body))
             return

@@ -146,7 +146,7 @@ class UploadHandler:
 
     async def _remove(self, head: _UploadRequest, request: Exchange, review: _Review | None) -> None:
         condition = await self._condition(head)
-        missing = HttpError(404, f"no such page: {head.name}")
+        missing = HttpError(404, f"no such file: {head.name}")
         if condition == ABSENT:
             # A page that is stored from now on has not been checked against the conditions.
             raise missing
@@ -217,12 +217,12 @@ def _read_head(request: Exchange, name: str, bounds: BodyLimits) -> _UploadReque
     """Validate the page name and headers of a write. Raises HttpError if they are invalid."""
     headers = request.headers
     if len(name.encode()) > NAME_MAX_BYTES:
-        raise HttpError(414, f"page name too long (limit: {NAME_MAX_BYTES:,} bytes)")
+        raise HttpError(414, f"file name too long (limit: {NAME_MAX_BYTES:,} bytes)")
     if name.endswith("/"):
-        raise HttpError(400, f"{name!r} ends with a slash; use a page name such as {name}index.html")
+        raise HttpError(400, f"{name!r} ends with a slash; use a file name such as {name}index.html")
     problem = site_name_error(name) or (None if request.has_utf8_path else NOT_UTF8)
     if problem is not None:
-        raise HttpError(400, f"page name {name[:80]!r}: {problem}")
+        raise HttpError(400, f"file name {name[:80]!r}: {problem}")
     head = _UploadRequest(name, quote(request.path), headers)
     if "if-none-match" in headers and not etags_of(headers["if-none-match"]):
         # Such a header would allow every write, which the client cannot have intended.
@@ -234,7 +234,7 @@ def _read_head(request: Exchange, name: str, bounds: BodyLimits) -> _UploadReque
 
 def _read_put_head(head: _UploadRequest, headers: HeaderFields, bounds: BodyLimits) -> None:
     if "content-range" in headers:
-        raise HttpError(400, "partial uploads are not supported; omit Content-Range and send the whole page")
+        raise HttpError(400, "partial uploads are not supported; omit Content-Range and send the whole file")
     encoding = headers.get("content-encoding", "identity").strip().lower()
     if encoding not in ("", "identity"):
         raise HttpError(415, f"Content-Encoding {encoding} is not supported for uploads; send it decoded")

@@ -44,7 +44,7 @@ def gateway(stream, headers):
         stream.sendall(b"HTTP/1.0 200 OK\r\n\r\n" + msgspec.msgpack.encode(StepResult()))
 
 
-NOT_FOUND = response(404, body="<p>There is no page <code>/_dws/tunnel</code> on this cluster.</p>")
+NOT_FOUND = response(404, body="<p>There is no file <code>/_dws/tunnel</code> on this cluster.</p>")
 
 
 @pytest.fixture(autouse=True)

@@ -328,7 +328,7 @@ def test_pages_are_removed(running: NodeCluster, any_front: Front) -> None:
     any_front.put("/gone", b"x")
     assert any_front.ask("DELETE /gone").status == 204
     answer = any_front.ask("DELETE /gone")
-    assert (answer.status, answer.text) == (404, "no such page: /gone\n")
+    assert (answer.status, answer.text) == (404, "no such file: /gone\n")
     assert running.holders("/gone") == []
 
 

@@ -69,8 +69,8 @@ def code(text: str) -> str:
 
 def not_found(name: str) -> str:
     body = (
-        f"<p>There is no page {code(name)} on this cluster.</p>\n"
-        "<p>Page names must match exactly, including case and spaces. A directory URL serves its "
+        f"<p>There is no file {code(name)} on this cluster.</p>\n"
+        "<p>File names must match exactly, including case and spaces. A directory URL serves its "
         f"{code('index.html')}, if it has one.</p>"
     )
     return page("Not found", body, _DASHBOARD)
@@ -89,9 +89,9 @@ def switching_release(location: str) -> str:
 def not_in_release(path: str) -> str:
     name = f"{path}index.html" if path.endswith("/") else path
     body = (
-        f"<p>This release of the site has no page {code(name)}.</p>\n"
-        "<p>Page names must match exactly, including case and spaces. "
-        f"Only {code('dws deploy')} can add pages to this site.</p>"
+        f"<p>This release of the site has no file {code(name)}.</p>\n"
+        "<p>File names must match exactly, including case and spaces. "
+        f"Only {code('dws deploy')} can add files to this site.</p>"
     )
     return page("Not found", body, _DASHBOARD)
 
@@ -113,9 +113,9 @@ def empty(gateway: str = "") -> str:
     """Render the welcome page of an empty cluster. `gateway` is the URL to use in the upload example."""
     put = f"curl -L -T index.html {gateway or 'http://THIS-HOST'}/index.html"
     body = (
-        "<p>The cluster is running, but has no pages yet. Upload a directory:</p>\n"
+        "<p>The cluster is running, but has no files yet. Upload a directory:</p>\n"
         "<pre><code>dws put site/ --to /</code></pre>\n"
-        "<p>Or upload a single page without installing anything:</p>\n"
+        "<p>Or upload a single file without installing anything:</p>\n"
         f"<pre><code>{html.escape(put)}</code></pre>\n"
         f"<p>Then reload this page to see your {code('/index.html')}.</p>"
     )
@@ -124,9 +124,9 @@ def empty(gateway: str = "") -> str:
 
 def no_index(pages: int) -> str:
     """Render the root page of a cluster that has pages but no /index.html."""
-    count = "1 page" if pages == 1 else f"{pages:,} pages"
+    count = "1 file" if pages == 1 else f"{pages:,} files"
     body = (
         f"<p>This cluster holds {count}, but no {code('/index.html')} to show here.</p>\n"
-        "<p>Request a page by its name, or list all pages:</p>\n<pre><code>dws ls</code></pre>"
+        "<p>Request a file by its name, or list all files:</p>\n<pre><code>dws ls</code></pre>"
     )
     return page("No front page", body, _DASHBOARD)

@@ -67,7 +67,7 @@ class Spool(SpoolSource):
     def write(self, data: Chunk) -> None:
         """Hash and append some content. Raises Full, OverBound or TryAgain."""
         if self.size_bytes + len(data) > PAGE_MAX_BYTES:
-            raise OverBound(f"page is too large (limit: {PAGE_MAX_BYTES:,} bytes)")
+            raise OverBound(f"the file is too large (limit: {PAGE_MAX_BYTES:,} bytes)")
         self.hash.update(data)
         self._checksums.add(data)
         with self._lock, _as_dws_error():

@@ -17,17 +17,17 @@ if (!IS_GATEWAY) {
 }
 
 const charts = [
-  new Chart("rates", "Requests per second", 1, [{key: "served", label: "pages served"},
+  new Chart("rates", "Requests per second", 1, [{key: "served", label: "files served"},
     {key: "lookups", label: "lookups"}, ...IS_GATEWAY ? [{key: "redirects", label: "this gateway"}] : []], count, 3,
     "No requests in the last five minutes"),
   new Chart("times", "Server response time", 1, [{key: "p50", label: "median"},
     {key: "p95", label: "p95"}, {key: "p99", label: "p99"}], time, 3e-4,
-    "No pages served to browsers in the last five minutes"),
+    "No files served to browsers in the last five minutes"),
 ];
 
 const tileParts = {};
 for (const [key, label] of [["served", "Requests/s"], ["p50", "Response time"], ["redirect", "Gateway time"],
-    ["failed", "Failed/s"], ["alive", "Servers alive"], ["pages", "Pages"]]) {
+    ["failed", "Failed/s"], ["alive", "Servers alive"], ["pages", "Files"]]) {
   const big = make("span", {class: "big", text: "–"}), small = make("span", {class: "small"});
   tileParts[key] = {big, small};
   $("tiles").append(make("div", {class: "tile", hidden: ["redirect", "pages"].includes(key) && !IS_GATEWAY}, make("dt", {text: label}), make("dd", {}, big, small)));
@@ -43,7 +43,7 @@ const copyParts = ["no copy", "1 copy", "2 copies", "3 or more"].map((label, ind
 });
 const repairParts = {};
 for (const [key, label] of [["orders", "Copies and deletions in progress"], ["open_batches", "Uploads not yet committed"],
-    ["garbage", "Records awaiting deletion"], ["hot_pages", "Hot pages"], ["too_near", "Pages with copies too close together"]]) {
+    ["garbage", "Records awaiting deletion"], ["hot_pages", "Hot files"], ["too_near", "Files with copies too close together"]]) {
   repairParts[key] = make("dd", {text: "–"});
   $("repairs").append(make("div", {}, make("dt", {text: label}), repairParts[key]));
 }
@@ -89,7 +89,7 @@ export const showFeed = (feed, points) => {
     write(parts.name, page.url ?? page.name); write(parts.visits, count(page.visits)); write(parts.sent, bytes(page.bytes)); write(parts.on, count(page.servers));
     write(parts.copies, page.copies ? `hot: ${page.copies[0]} of ${page.copies[1]} copies` : "");
   });
-  fill("choices", feed.choices, "No page has been looked up yet.", 5, buildChoice, (parts, choice) => {
+  fill("choices", feed.choices, "No file has been looked up yet.", 5, buildChoice, (parts, choice) => {
     write(parts.name, choice.name); write(parts.version, "version " + choice.version); write(parts.chosen, choice.chosen);
     write(parts.why, choice.reason);
     write(parts.loads, choice.candidates.map(([name, load]) => `${name} ${known(load) && load >= 0 ? time(load) : "–"}`).join(" · "));
@@ -103,10 +103,10 @@ export const showFeed = (feed, points) => {
     write(value, count(number));
     write(share, total ? percent(number / total) : "");
   });
-  $("copies").setAttribute("aria-label", "Pages by live copies: " + copyParts.map(({label}, index) => `${label}: ${cluster.page_copies[index]}`).join(", "));
+  $("copies").setAttribute("aria-label", "Files by live copies: " + copyParts.map(({label}, index) => `${label}: ${cluster.page_copies[index]}`).join(", "));
   const short = cluster.page_copies.slice(0, Math.min(3, cluster.copies)).reduce((sum, each) => sum + each, 0);
   const kept = cluster.kept_versions ? `; includes ${many(cluster.kept_versions, "kept version", "kept versions")}, ${bytes(cluster.kept_bytes)}` : "";
-  write($("copies-note"), (!total ? "no pages yet" : short ? `${many(short, "page has", "pages have")} fewer than ${many(cluster.copies, "copy", "copies")}` : `every page has ${many(cluster.copies, "copy", "copies")}${cluster.page_copies[3] && cluster.copies < 3 ? " or more" : ""}`) + kept);
+  write($("copies-note"), (!total ? "no files yet" : short ? `${many(short, "file has", "files have")} fewer than ${many(cluster.copies, "copy", "copies")}` : `every file has ${many(cluster.copies, "copy", "copies")}${cluster.page_copies[3] && cluster.copies < 3 ? " or more" : ""}`) + kept);
   for (const key of Object.keys(repairParts)) write(repairParts[key], count(cluster[key]));
   write($("too-near"), !cluster.too_near ? "" : cluster.too_near_waits ? `Spreading these copies is paused: ${cluster.too_near_waits}`
     : "These copies are being spread out" + (known(cluster.too_near_left) ? `, ${span(cluster.too_near_left)} left` : ""));

@@ -32,7 +32,7 @@ export const buildServer = () => {
   const [loadBar, loadFill] = bar(""), [shareBar, shareFill] = bar(""), [spaceBar, spaceFill] = bar("soft");
   const row = make("tr", {role: "row"}, make("th", {scope: "row", role: "rowheader"}, link, plain, sub, place),
     cell("", "plain state", state, note), cell("Load", "", load, loadBar), cell("Share of requests", "", share, shareBar),
-    cell("Pages/s", "n", rate), cell("CPU", "n", cpu), cell("Space used", "", space, spaceBar), cell("Records", "n", records));
+    cell("Files/s", "n", rate), cell("CPU", "n", cpu), cell("Space used", "", space, spaceBar), cell("Records", "n", records));
   return {row, link, plain, sub, place, state, note, load, loadFill, share, shareFill, rate, cpu, space, spaceFill, records};
 };
 export const showServer = (parts, server, heaviest) => {

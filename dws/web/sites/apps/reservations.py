@@ -18,7 +18,7 @@ from dws.sdk.async_client import AsyncClient
 _log = logging.getLogger("dws.http.apps")
 
 _RETRY_S: Final = 15.0
-_TEXT: Final = b"This page reserves a prefix for an app. Remove it to serve the pages below that prefix.\n"
+_TEXT: Final = b"This file reserves a prefix for an app. Remove it to serve the files below that prefix.\n"
 
 
 class AppReservations:
@@ -48,7 +48,7 @@ class AppReservations:
                 await self._client.put({reservation_name(prefix): _TEXT})
             except DwsError as error:
                 has_failed = True
-                text = "cannot reserve %s for its app, so its pages may be served while the app is down: %s"
+                text = "cannot reserve %s for its app, so its files may be served while the app is down: %s"
                 _log.warning(text, prefix, error)
         if has_failed:
             await asyncio.sleep(_RETRY_S)

@@ -133,7 +133,7 @@ class _CatalogLookups(LookupBatcher):
             )
         if found.done() and (holder := found.result()):
             return holder
-        raise Unavailable("no live server holds this page")
+        raise Unavailable("no live server holds this file")
 
 
 class _Visit(NamedTuple):
@@ -207,7 +207,7 @@ class LastKnownFallback:
             is_page_for_all = domain and is_anonymous_read and self._is_page_for_all(route, table.root)
             is_allowed = isinstance(route.target, AppRoute) or is_page_for_all
             if _has_response(request) or not is_allowed or any(type(it) is Token for it in route.guards):
-                raise Unreachable("this page needs a balancer")
+                raise Unreachable("this request needs a balancer")
             is_taken = True
             if rival is not None:
                 rival.cancel()

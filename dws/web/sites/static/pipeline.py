@@ -92,7 +92,7 @@ _WARN_EVERY_S: Final = 1.0
 #: The share of the cache that remembers which missing URLs were requested once.
 _MISSED_SHARE: Final = 1 / 128
 ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
-_REFUSALS: Final = {412: "precondition failed: the page has changed", 416: "range not satisfiable"}
+_REFUSALS: Final = {412: "precondition failed: the file has changed", 416: "range not satisfiable"}
 
 #: Maps (encoded URL path, query, numbers of the page's servers) to redirect headers. None: serve it here.
 Redirector = Callable[[str, str, list[int]], Headers | None]
