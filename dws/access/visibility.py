@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from enum import Enum
+from functools import lru_cache
 from typing import Final
 
 from dws.access.path_patterns import matches_wildcards
@@ -127,3 +128,15 @@ def _serves(domain: Domain, buckets: Mapping[str, Bucket], name: str) -> bool:
         was_served = max(domain.created_at, bucket.created_at) < buckets.get(ROOT, DEFAULTS).closed_at
         return bucket.public is None and (was_served or not bucket.is_managed)
     return bool(domain.prefix) and is_below(name, domain.prefix)
+
+
+def is_published(config: ClusterConfig, site: str) -> bool:
+    """Return True if a domain serves exactly this prefix, and the `private` setting does not close it."""
+    host = hosts_by_prefix(config).get(site)
+    return host is not None and visibility(config, site, host).is_open
+
+
+@lru_cache(1)
+def hosts_by_prefix(config: ClusterConfig) -> Mapping[str, str]:
+    """Return one host name for each prefix that has a domain."""
+    return {domain.prefix: domain.host for domain in config.domains.values() if domain.prefix}

@@ -731,7 +731,7 @@ class AppNode:
         self._hello.trouble = self.trouble()[:TEXT_MAX]
         hello = encode(self._hello)
         for number in self._links.numbers:
-            self._register(number, hello, now)
+            self._links.call(number, hello, number, now + _HELLO_S)
         realm = self._calls.requester.realm
         if realm != NO_REALM:
             self._beater.realm = self._service.replier.realm = realm
@@ -745,12 +745,9 @@ class AppNode:
 
     # -- balancers -----------------------------------------------------------------------------------
 
-    def _register(self, number: int, hello: bytes, now: float) -> None:
-        self._links.call(number, hello, number, now + _HELLO_S)
-
     def _balancer_changed(self, event: BalancerEvent) -> None:
         if isinstance(event, BalancerUp):
-            self._register(event.balancer, encode(self._hello), time.monotonic())
+            self._links.call(event.balancer, encode(self._hello), event.balancer, time.monotonic() + _HELLO_S)
 
     def _on_welcome(self, balancer: int, body: memoryview, data: "zmq.Frame | None") -> None:
         try:

@@ -5,6 +5,8 @@ import os
 import tempfile
 from typing import Final
 
+from msgspec import Struct
+
 from dws.protocol.limits import MIB
 from dws.runtime.temporary_space import temporary_directory, usable_bytes
 
@@ -15,12 +17,11 @@ _TOTAL_MAX_BYTES: Final = 2048 * MIB
 _FILE_MAX_BYTES: Final = 128 * MIB
 
 
-class OverflowSpace:
+class OverflowSpace(Struct):
     """The directory of a worker's temporary files, and the bytes that they may still take."""
 
-    def __init__(self, directory: str, free_bytes: int) -> None:
-        self.directory = directory
-        self.free_bytes = free_bytes
+    directory: str
+    free_bytes: int
 
 
 def temporary_space() -> OverflowSpace:

@@ -9,11 +9,16 @@ from dws.apps.reply import UpstreamFailed, checked_headers
 from dws.protocol.messages import DOWN
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import Upstream
-from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
-from dws.web.proxy.dialer import Dialer, NotConnected
+from dws.web.proxy.connection import (
+    SWITCHING_PROTOCOLS,
+    Dialer,
+    NotConnected,
+    ResponseFields,
+    UpstreamConnection,
+    UpstreamError,
+)
 from dws.web.proxy.relay import Relay
 from dws.web.proxy.request_head import Request
-from dws.web.proxy.response_fields import ResponseFields
 from dws.web.server.headers import HttpError
 from dws.web.server.writer import ClientGone
 

@@ -11,7 +11,8 @@ The common case, a request without a body and a short response, needs no lock an
 import io
 import logging
 import sys
-from collections.abc import Callable, Iterable, Iterator
+import wsgiref.util
+from collections.abc import Callable, Iterable
 from threading import Condition
 from types import TracebackType
 from typing import Any, Final, TypeVar
@@ -317,19 +318,7 @@ class _Body(io.RawIOBase):
         return self._call.wait(self._call.exchange.receive)
 
 
-class FileWrapper:
-    """The `wsgi.file_wrapper`: iterates over a file in blocks."""
-
+class FileWrapper(wsgiref.util.FileWrapper):
     def __init__(self, file: Any, block_size: int = _BLOCK_BYTES) -> None:
-        self._file = file
         # Apps usually request 8 KiB, which suits sockets. Here each block costs a loop iteration.
-        self._block_bytes = max(block_size, _BLOCK_BYTES)
-
-    def __iter__(self) -> Iterator[bytes]:
-        while block := self._file.read(self._block_bytes):
-            yield block
-
-    def close(self) -> None:
-        close = getattr(self._file, "close", None)
-        if close is not None:
-            close()
+        super().__init__(file, max(block_size, _BLOCK_BYTES))

@@ -1,4 +1,4 @@
-"""Asks a gateway for results that need the key file. dws/web/gateway/reports.py is the other side."""
+"""Asks a gateway for results that need the key file. dws/web/sites/reports.py is the other side."""
 
 from base64 import b64encode
 from contextlib import ExitStack

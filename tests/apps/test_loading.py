@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.apps.loading import load
+from dws.apps.worker import load
 from dws.errors import ConfigError
 
 SHOP = """

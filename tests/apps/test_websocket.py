@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 from websockets.frames import Close, Frame, Opcode
 
-from dws.apps.asgi_websocket import WebSocketCall
+from dws.apps.asgi_websocket import MESSAGE_MAX_BYTES, PING_S, WebSocket, WebSocketCall
 from dws.apps.exchange import ROOM_BYTES
-from dws.apps.websocket import MESSAGE_MAX_BYTES, PING_S, WebSocket
 from tests.apps.exchanges import Visitor, request
 
 PING = b"\x89\x00"

@@ -31,7 +31,7 @@ from dws.stores.pages.consistency_check import look, walk
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.tenancy.records import record_kind
 from dws.tenancy.records.kind import KINDS
-from dws.web.base.transfers.local_files import LocalFiles, LocalPage
+from dws.web.base.transfers.download import LocalFiles, LocalPage
 from tests.stores.earlier_stores import (
     ADDED,
     ARCHIVES,

@@ -19,7 +19,7 @@ from dws.protocol.limits import MIB
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import checked_password, checked_prefix, checked_user, hash_password, matches
 from dws.tenancy.records import Bucket, Identity, Lineage, SitePassword
-from dws.web.base.auth.password_checks import WAITING_MAX, PasswordChecks
+from dws.web.proxy.guard_checks import WAITING_MAX, PasswordChecks
 from dws.web.server.headers import HttpError
 from tests.tenancy.test_config import stored
 
@@ -113,8 +113,8 @@ async def status_of(checks, protection, credentials, address):
 )
 def test_address_that_guesses_learns_nothing_more_and_locks_out_no_known_visitor(monkeypatch, protection):
     checks, clock = PasswordChecks(Cache(16 * MIB)), [0.0]
-    monkeypatch.setattr("dws.web.base.auth.password_checks.matches", lambda _, text: text == "right")
-    monkeypatch.setattr("dws.web.base.auth.password_checks.monotonic", lambda: clock[0])
+    monkeypatch.setattr("dws.web.proxy.guard_checks.matches", lambda _, text: text == "right")
+    monkeypatch.setattr("dws.web.proxy.guard_checks.monotonic", lambda: clock[0])
     status = partial(status_of, checks, protection)
 
     async def visit():
@@ -134,7 +134,7 @@ def test_address_that_guesses_learns_nothing_more_and_locks_out_no_known_visitor
 def test_guessing_is_bounded_and_delays_neither_known_visitors_nor_other_buckets(monkeypatch):
     checks, hashed = PasswordChecks(Cache(16 * MIB)), []
     monkeypatch.setattr(
-        "dws.web.base.auth.password_checks.matches", lambda _, text: hashed.append(text) or "right" in text
+        "dws.web.proxy.guard_checks.matches", lambda _, text: hashed.append(text) or "right" in text
     )
 
     def status(name, credentials, address="192.0.2.1"):

@@ -2,7 +2,9 @@
 
 A `Process` opens the ports, and serves them itself or passes them to workers. Each serving process connects
 to the cluster once, and builds a `FrontEndApp` from that link. A front end only answers requests.
-A process with `bulk_rules` hands some connections to a child, its bulk worker (dws/web/server/handover/).
+A process with `bulk_rules` hands some connections to a child, its bulk worker (dws/web/server/handover.py).
+
+Health checks and metrics never load an API, so a monitored gateway that serves only sites stays small.
 """
 
 import asyncio
@@ -13,16 +15,20 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from datetime import datetime
-from typing import ClassVar, Final, Generic, TypeVar
+from importlib import import_module
+from time import monotonic
+from typing import ClassVar, Final, Generic, Protocol, TypeVar
 
 from msgspec import Struct
 
 from dws import __version__
 from dws.auth.keyring import keyring_of
+from dws.errors import DwsError
 from dws.host.logs.collector import own_collector
 from dws.protocol.addresses import is_loopback
 from dws.protocol.limits import RESERVED_HOSTS_MAX
 from dws.protocol.messages import FrontEndBeat, HttpsOffer
+from dws.protocol.urls import HEALTH_PATHS, METRICS
 from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announce, announced_endpoint, withdraw
 from dws.runtime.files.memory_file import memory_file
@@ -31,10 +37,12 @@ from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import ChildProcess
 from dws.runtime.scheduling import give_way
 from dws.web.base.auth.csrf import HostGuard
-from dws.web.base.heartbeat import Heartbeat
+from dws.web.base.auth.permission import has_access_key, send_error
+from dws.web.base.content.builtin_pages import RETRY_AFTER
+from dws.web.base.health import Heartbeat, answer_health_check
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_recorder import recorder_of
-from dws.web.base.metrics.request_counts import WORKER_BYTES, RequestCounts
+from dws.web.base.metrics.request_counts import WORKER_BYTES, Labels, RequestCounts
 from dws.web.base.results import ROW_BYTES, Results
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.front import REDIRECT_PORT, HttpsFront, redirect_listeners
@@ -42,8 +50,8 @@ from dws.web.certificates.plain_http import RedirectApplication
 from dws.web.server.access_log import AccessLog, access_log_of
 from dws.web.server.certificates import certificate_of, url_of
 from dws.web.server.exchange import Exchange, RequestLog
-from dws.web.server.handover.bulk_worker import BulkRule, BulkWorker
-from dws.web.server.handover.channel import ChannelListener
+from dws.web.server.handover import BulkRule, BulkWorker, ChannelListener
+from dws.web.server.headers import NO_STORE, NOSNIFF, READS, HttpError
 from dws.web.server.server import ExtraPort, listeners_for, run_loop, serve_http
 from dws.web.server.workers import Worker, run_workers
 
@@ -52,9 +60,13 @@ _UPLOAD_GRACE_S: Final = 7.0
 
 _Settings = TypeVar("_Settings", bound=ProcessSettings)
 
+_METRICS_TYPE: Final = ("content-type", "text/plain; version=0.0.4; charset=utf-8")
+#: The status that nginx logs for a client that left before the response.
+_CLIENT_LEFT: Final = 499
+
 
 class FrontEndApp(ABC):
-    """An HTTP application (dws/web/server/service.py) that serves one of the cluster's APIs."""
+    """An HTTP application (dws/web/server/connection.py) that serves one of the cluster's APIs."""
 
     access_log: AccessLog | None = None
     request_log: RequestLog | None = None
@@ -304,3 +316,90 @@ class Process(ABC, Generic[_Settings]):
                 offers_http2=not settings.no_http2, bulk=self._bulk_worker(listener),
                 is_replaced=self._is_replaced,
             )  # fmt: skip
+
+
+class Api(Protocol):
+    """The request handler of an API. `ending` and `close` are as in FrontEndApp."""
+
+    async def handle(self, request: Exchange, /) -> None: ...
+    def ending(self) -> None: ...
+    def close(self) -> None: ...
+
+
+class ApiFrontEnd(FrontEndApp):
+    """The base class of the front ends of S3 and the console. `name` is the name of the process."""
+
+    role: ClassVar[str]
+    module: ClassVar[str]
+    """The module that `build` imports."""
+    own_paths: ClassVar[frozenset[str]] = HEALTH_PATHS | {METRICS}
+    """The paths that are answered without the API."""
+
+    def __init__(self, link: ClusterLink, name: str, counts: RequestCounts) -> None:
+        self.link = link
+        self._name = name
+        self._counts = counts
+        self._permission = link.permission()
+        self._api: Api | None = None
+        self._is_ending = False
+
+    @abstractmethod
+    def build(self) -> Api:
+        """Import and create the request handler."""
+
+    def may_be_content(self, request: Exchange) -> bool:
+        """Return True if the path of a health check or of the metrics may name a user's data instead."""
+        return False
+
+    def load(self) -> Api:
+        if self._api is None:
+            self._api = self.build()
+            if self._is_ending:
+                self._api.ending()
+        return self._api
+
+    def ending(self) -> None:
+        self._is_ending = True
+        if self._api is not None:
+            self._api.ending()
+
+    def close(self) -> None:
+        if self._api is not None:
+            self._api.close()
+
+    def metrics(self) -> bytes:
+        from dws.web.base.metrics.exposition import render, request_metrics
+
+        return render(request_metrics(self._counts, self.role, self._name))
+
+    async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
+        if request.path not in self.own_paths or request.method not in READS or self.may_be_content(request):
+            await self._serve(request)
+        elif request.path == METRICS:
+            await self._send_metrics(request)
+        else:
+            await answer_health_check(request, request.path, self._name, self.link)
+
+    async def _serve(self, request: Exchange) -> None:
+        began = monotonic()
+        try:
+            if self._api is None:
+                # In a thread, so that the requests for sites do not wait for the import.
+                await asyncio.to_thread(import_module, self.module)
+            await self.load().handle(request)
+        finally:
+            status = request.status or (500 if request.is_awaited() else _CLIENT_LEFT)
+            labels = Labels(self.role, request.operation or "other", status)
+            self._counts.add(labels, monotonic() - began, request.received_bytes, request.sent_bytes)
+
+    async def _send_metrics(self, request: Exchange) -> None:
+        try:
+            if has_access_key(request):
+                await self.link.watch.current()
+            self._permission.check_granted(request, METRICS)
+        except HttpError as error:
+            send_error(request, error)
+        except DwsError as error:
+            send_error(request, HttpError(503, str(error), (RETRY_AFTER,)))
+        else:
+            request.response_bytes(200, [NO_STORE, NOSNIFF, _METRICS_TYPE], self.metrics())

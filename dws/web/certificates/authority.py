@@ -26,8 +26,7 @@ from josepy.jwk import JWKEC
 import dws
 from dws.primitives.retry_after import retry_after_s
 from dws.runtime.tls_client import client_context
-from dws.web.certificates.issuance import OrderFailed, Progress, Stage, Step
-from dws.web.certificates.problems import Problem, failure_of
+from dws.web.certificates.issuance import OrderFailed, Problem, Progress, Stage, Step, failure_of
 from dws.web.certificates.renewal import RenewalHint
 from dws.web.certificates.settings import HttpsSettings
 from patterns.address import is_ip

@@ -164,9 +164,9 @@ class HttpsFront:
         self._visits = RetryTrigger(self._own_hosts, client, watch, previews if self._settings.acme else None)
         jobs = {"update the certificates": update, "retry the orders of visited names": self._visits.report}
         if self._is_first:
-            from dws.web.certificates import dns_challenges, issuer, reviewer
+            from dws.web.certificates import issuer
 
-            challenges = dns_challenges.DnsChallenges(keyring.identity, client, watch, self._authority)
+            challenges = issuer.DnsChallenges(keyring.identity, client, watch, self._authority)
             self._issuer = issuer.Issuer(
                 self._name, self._settings, self._offer, self._own_hosts, keyring.identity, client, watch,
                 store, self._authority, previews, challenges,
@@ -176,7 +176,7 @@ class HttpsFront:
             _log.info("ordering certificates from %s", self._settings.directory)
             jobs["find the previews that need certificates"] = previews.update
             jobs["remove the TXT records of challenges"] = challenges.sweep
-            reviews = reviewer.Reviewer(self._name, self._settings, store, client, self._authority)
+            reviews = issuer.Reviewer(self._name, self._settings, store, client, self._authority)
             jobs["check when to renew a certificate"] = reviews.review_next
         self._tasks = [asyncio.create_task(_repeat(work, purpose)) for purpose, work in jobs.items()]
 

@@ -1,4 +1,8 @@
-"""The I/O layer of issuance.py: it finds the names that need a certificate, and carries out their orders."""
+"""The I/O layer of issuance.py and renewal.py: it carries out orders, and reviews when to renew.
+
+The TXT record of a DNS-01 challenge is noted in a page before it is published. Any gateway can therefore
+remove it, even if the one that published it was killed.
+"""
 
 import asyncio
 import hashlib
@@ -11,22 +15,33 @@ from functools import partial
 from random import Random
 from typing import Final, NamedTuple
 
+import msgspec
+
 from dws.auth.sealing import seal, unseal
 from dws.auth.tls_pair import TlsPair
-from dws.errors import ConfigError, Conflict, DwsError, IntegrityError
-from dws.protocol.messages import ABSENT, HttpsOffer
+from dws.errors import ConfigError, Conflict, DwsError, IntegrityError, Unavailable
+from dws.protocol.messages import ABSENT, HttpsOffer, Record
 from dws.sdk.async_client import AsyncClient
-from dws.sdk.certificate_calls import install_certificate, read_orders, save_order
+from dws.sdk.certificate_calls import install_certificate, read_orders, save_order, update_certificate
 from dws.sdk.transport.config_watch import ConfigWatch
+from dws.tenancy.audit import AuditEntry
 from dws.tenancy.authorities import obstacle, source_of
 from dws.tenancy.certificates import certificate_for, usable_certificates
 from dws.tenancy.config import ClusterConfig, wildcard_for
-from dws.tenancy.orders import ACCOUNT_REJECTED, ACCOUNTS, Order
-from dws.tenancy.records import HostCertificate
-from dws.tenancy.records.certificates import BINDING_PAGE
+from dws.tenancy.orders import ACCOUNT_REJECTED, ACCOUNTS, DNS_REFUSED, TXT_RECORDS, Order
+from dws.tenancy.records import HostCertificate, page_of
+from dws.tenancy.records.certificates import BINDING_PAGE, DnsProvider
 from dws.tenancy.records.domains import ACME, CONSOLE_DOMAIN, INTERNAL, OFF
-from dws.web.certificates.authority_process import AuthorityProcess, AuthoritySession, NewKey, OrderStep, Sign
-from dws.web.certificates.dns_challenges import DnsChallenges
+from dws.web.certificates.authority_process import (
+    AuthorityProcess,
+    AuthoritySession,
+    DnsAccess,
+    FetchHint,
+    NewKey,
+    OrderStep,
+    RecordStep,
+    Sign,
+)
 from dws.web.certificates.issuance import (
     TICK_S,
     Applicant,
@@ -38,21 +53,92 @@ from dws.web.certificates.issuance import (
     Progress,
     ReplaceAccount,
     Save,
+    Stage,
     Step,
     needs_order,
+    needs_record,
 )
 from dws.web.certificates.previews import PreviewCertificates
+from dws.web.certificates.renewal import RenewalHint, ReviewSchedule, reviewed
 from dws.web.certificates.settings import HttpsSettings
 from dws.web.certificates.store import CertificateStore
 from patterns.zeromq.curve import KeyPair
 
 _log = logging.getLogger("dws.https")
 
+_SWEEP_S: Final = 60.0
+#: A removal that has failed is repeated this often, until the record is as old as _GIVE_UP_S.
+_REMOVAL_RETRY_S: Final = 3600.0
+_GIVE_UP_S: Final = 7 * 86_400.0
+
 _CONCURRENT_ORDERS: Final = 4
 #: A preview's order starts only while fewer orders are running, so that domains never wait for previews.
 _CONCURRENT_PREVIEW_ORDERS: Final = 2
 #: After an error in the cluster, such as a full disk, the gateway leaves the host name alone for this long.
 _ERROR_PAUSE_S: Final = 5.0
+
+
+class DnsChallenges:
+    """The TXT records of the cluster's orders. Use it only on the event loop's thread."""
+
+    def __init__(
+        self, identity: KeyPair, client: AsyncClient, watch: ConfigWatch, authority: AuthorityProcess
+    ) -> None:
+        self._identity = identity
+        self._client = client
+        self._watch = watch
+        self._authority = authority
+        self._started_at = time.time()
+        self._sweep_at = 0.0
+        self._retry_at: dict[str, float] = {}
+
+    async def ask(
+        self, session: AuthoritySession, provider: DnsProvider, step: Step, order: Order
+    ) -> Progress:
+        """Publish or check the record of an order. Raises OrderFailed or DwsError."""
+        access = await self._access(provider)
+        if step is Step.PUBLISH:
+            await self._client.put({f"{TXT_RECORDS}{order.host}/{order.challenge}": b""})
+        lagging = (await session.ask(RecordStep(access, step, order.host, order.challenge))).lagging_servers
+        return Progress(order.url, Stage.PROPAGATING if lagging else Stage.PUBLISHED, lagging=tuple(lagging))
+
+    def sweep_soon(self) -> None:
+        self._sweep_at = 0.0
+
+    async def sweep(self) -> None:
+        """Remove the records that no order needs, if that is due. Raises DwsError."""
+        config = await self._watch.current(is_periodic=True)
+        if not config.dns_providers or time.monotonic() < self._sweep_at:
+            return
+        self._sweep_at = time.monotonic() + _SWEEP_S
+        pages = [it async for it in self._client.list(TXT_RECORDS)]
+        self._retry_at = {it.name: self._retry_at.get(it.name, 0.0) for it in pages}
+        for page in (it for it in pages if time.monotonic() >= self._retry_at[it.name]):
+            host, _, value = page.name.removeprefix(TXT_RECORDS).partition("/")
+            [(order, _)] = await read_orders(self._client, [host])
+            if not needs_record(order, value, self._started_at, time.time()):
+                await self._remove(page, config.dns_provider_of(host), host, value)
+
+    async def _remove(self, page: Record, provider: DnsProvider | None, host: str, value: str) -> None:
+        try:
+            if provider is None:
+                raise OrderFailed(DNS_REFUSED, "its DNS provider was removed")
+            async with self._authority.session() as session:
+                await session.ask(RecordStep(await self._access(provider), None, host, value))
+        except OrderFailed as failure:
+            _log.warning("cannot remove the TXT record %s of %s: %s", value, host, failure)
+            if time.time() < page.modified + _GIVE_UP_S:
+                self._retry_at[page.name] = time.monotonic() + _REMOVAL_RETRY_S
+                return
+        await self._client.remove([page.name], with_config=True)
+
+    async def _access(self, provider: DnsProvider) -> DnsAccess:
+        try:
+            options = unseal(await self._client.get(page_of(provider)), self._identity)
+        except IntegrityError as error:
+            text = f"cannot read the options of the DNS provider for {provider.domain}: {error}"
+            raise OrderFailed(DNS_REFUSED, text, is_temporary=True) from None
+        return DnsAccess(provider.provider, msgspec.json.decode(options), provider.name_servers)
 
 
 class _Source(NamedTuple):
@@ -299,3 +385,47 @@ class Issuer:
             raise OrderFailed("badCertificate", str(error)) from None
         until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(certificate.not_after))
         _log.info("obtained a certificate for %s from %s, valid until %s", order.host, directory, until)
+
+
+class Reviewer:
+    """Reviews the certificates in `store` for the gateway `name`. Use it only on the event loop's thread."""
+
+    def __init__(
+        self, name: str, settings: HttpsSettings, store: CertificateStore, client: AsyncClient,
+        authority: AuthorityProcess,
+    ) -> None:  # fmt: skip
+        self._authority = authority
+        self._name = name
+        self._settings = settings
+        self._store = store
+        self._client = client
+        self._schedule = ReviewSchedule()
+        self._rng = Random()
+
+    async def review_next(self) -> None:
+        """Review one certificate, if any is due. Raises DwsError."""
+        if not self._store.was_updated:
+            return
+        if (old := self._schedule.next_due(self._store.certificates(), time.time())) is None:
+            return
+        directory, hint = self._settings.directory, None
+        if old.directory == directory:
+            hint = await self._fetch_hint(self._store.chain_of(old))
+        else:
+            _log.warning("the certificate for %s is from %s, not from %s", old.host, old.directory, directory)
+        if (new := reviewed(old, directory, hint, time.time(), self._rng)) != old:
+            detail = time.strftime("renewal is due at %Y-%m-%d %H:%M UTC", time.gmtime(new.renew_at))
+            entry = AuditEntry(time.time(), self._name, "cert review", old.host, detail)
+            try:
+                await update_certificate(self._client, old, new, entry)
+                _log.info("reviewed the certificate for %s: %s", old.host, detail)
+            except Conflict:
+                _log.debug("someone else has changed the certificate for %s", old.host)
+        self._schedule.on_reviewed(old, hint, time.time())
+
+    async def _fetch_hint(self, chain: str) -> RenewalHint | None:
+        async with self._authority.session() as session:
+            try:
+                return (await session.ask(FetchHint(chain))).hint
+            except OrderFailed as failure:
+                raise Unavailable(str(failure)) from None

@@ -48,7 +48,7 @@ async def answer_challenge(request: Exchange, client: AsyncClient) -> bool:
 
 
 class RedirectApplication:
-    """The application (dws/web/server/service.py) for the port that sends browsers to HTTPS.
+    """The application (dws/web/server/connection.py) for the port that sends browsers to HTTPS.
 
     Args:
         has_certificate: Returns True if the gateway can complete a TLS handshake for a host name.

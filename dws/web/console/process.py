@@ -9,10 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.addresses import is_loopback
-from dws.web.base.api_front_end import Api, ApiFrontEnd
 from dws.web.base.link import ClusterLink
 from dws.web.base.metrics.request_counts import RequestCounts
-from dws.web.base.process import Process
+from dws.web.base.process import Api, ApiFrontEnd, Process
 from dws.web.base.settings import ProcessSettings
 from dws.web.console.settings import ConsoleSettings
 

@@ -1,33 +1,119 @@
-"""The process of `dws serve gateway`: the sites, and optionally S3 and the console, on one cluster link."""
+"""The process of `dws serve gateway`: the sites, and optionally S3 and the console, on one cluster link.
+
+A request's port and host name select its front end, by the process's settings alone. No domain, bucket or
+release can therefore put content on the console's origin, or receive the credentials that are meant for S3.
+The rules for bulk workers are only scheduling: every process selects the front end of each request.
+"""
 
 import logging
+from collections.abc import Mapping
 from contextlib import ExitStack
+from datetime import datetime
+from functools import lru_cache
+from typing import ClassVar, Final
 
-from dws.errors import Refused
-from dws.web.base.api_front_end import ApiFrontEnd
+from dws.client.tunnel import PATH as TUNNEL
+from dws.errors import DwsError, Refused
+from dws.protocol.addresses import host_name
+from dws.protocol.messages import FrontEndBeat
+from dws.protocol.public_names import is_local_name, is_reserved_host, public_names
+from dws.protocol.urls import REPORTS
 from dws.web.base.link import ClusterLink
-from dws.web.base.process import FrontEndApp
+from dws.web.base.process import ApiFrontEnd, FrontEndApp, Process
+from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
+from dws.web.certificates.settings import HTTPS_PORT
 from dws.web.console.process import ConsoleFrontEnd, warn_if_unencrypted
-from dws.web.gateway.bulk_rules import bulk_rules
-from dws.web.gateway.reports import ReportRoutes
-from dws.web.gateway.router import Router
 from dws.web.gateway.settings import CombinedSettings
+from dws.web.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.web.s3.process import S3FrontEnd
 from dws.web.server.certificates import url_of
-from dws.web.server.handover.bulk_worker import BulkRule
+from dws.web.server.exchange import Exchange
+from dws.web.server.handover import BulkRule, Opening
 from dws.web.server.server import listen
-from dws.web.sites.gateway import GatewayProcess
+from dws.web.sites.gateway import DASHBOARD_PORT, Gateway
+from patterns.address import Address
+
+_CACHED_HOSTS: Final = 256
 
 _log = logging.getLogger("dws.http.gateway")
 
 
-class CombinedProcess(GatewayProcess):
-    settings: CombinedSettings
+class Router(FrontEndApp):
+    """The front end of a combined gateway. `apis` has the front ends `s3` and `console`, if they are on."""
+
+    def __init__(self, settings: CombinedSettings, sites: Gateway, apis: Mapping[str, FrontEndApp]) -> None:
+        self._sites = sites
+        self._apis = apis
+        self._by_name: dict[str, FrontEndApp] = dict.fromkeys(settings.site_hosts, sites)
+        self._bucket_suffixes: tuple[str, ...] = ()
+        if settings.hostname:
+            self._by_name |= dict.fromkeys(settings.names.s3, apis["s3"])
+            self._by_name |= dict.fromkeys(settings.names.console, apis["console"])
+            self._bucket_suffixes = tuple(f".{domain}" for domain in settings.bucket_domains)
+        self._for_host = lru_cache(_CACHED_HOSTS)(self._find)
+
+    def _find(self, host_header: bytes | None) -> FrontEndApp:
+        host = host_name(host_header.decode()) if host_header else ""
+        default = self._apis["s3"] if host.endswith(self._bucket_suffixes) else self._sites
+        return self._by_name.get(host, default)
+
+    def for_port(self, label: str) -> FrontEndApp:
+        return self._apis.get(label, self)
+
+    def begin(self, request: Exchange, _: Exchange) -> bool:
+        sites = self._sites
+        return self._for_host(request.known.host) is sites and sites.begin(request, request)
+
+    begin_other_method = begin
+
+    async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
+        front_end = self._for_host(request.known.host)
+        is_challenge = front_end is not self._sites and request.path.startswith(CHALLENGES)
+        if not (is_challenge and await self._answer_challenge(request)):
+            await front_end.__rsgi__(request, request)
+
+    async def _answer_challenge(self, request: Exchange) -> bool:
+        """Answer an ACME challenge on the main port, where a proxy may send it. The sites do this too."""
+        try:
+            return await answer_challenge(request, self._sites.link.client)
+        except DwsError as error:
+            self._sites.pipeline.send_failure(request, error)
+            return True
+
+    def on_certificate(self, expiry: datetime) -> None:
+        self._sites.on_certificate(expiry)
+
+    def report(self, beat: FrontEndBeat) -> None:
+        self._sites.report(beat)
+
+    def is_busy(self) -> bool:
+        return self._sites.is_busy()
+
+    def stopping(self) -> None:
+        self._sites.stopping()
+
+    def ending(self) -> None:
+        for front_end in (self._sites, *self._apis.values()):
+            front_end.ending()
+
+    def close(self) -> None:
+        for front_end in (self._sites, *self._apis.values()):
+            front_end.close()
+
+
+class CombinedProcess(Process[CombinedSettings]):
+    role = "gateway"
+    tables: ClassVar[dict[str, int]] = {"redirects": ROW_BYTES, **Process.tables}
     tls_labels = ("s3", "console")
 
     def prepare(self, stack: ExitStack) -> None:
         settings = self.settings
-        super().prepare(stack)
+        if settings.dashboard:
+            address = Address.parse(settings.dashboard)
+            listener = stack.enter_context(listen(address.host, address.port))
+            self.extra_listeners[DASHBOARD_PORT] = listener
+            url = url_of(address.host, listener.getsockname()[1], is_https=False)
+            _log.info("the dashboard and the metrics are served only at %s/_dws/", url)
         for role, port in settings.api_ports.items():
             try:
                 self.extra_listeners[role] = stack.enter_context(listen(settings.bind, port))
@@ -44,7 +130,19 @@ class CombinedProcess(GatewayProcess):
         for role, hosts in given.items():
             if listener := self.extra_listeners.get(role):
                 urls[role] = url_of(next(iter(hosts), settings.host), listener.getsockname()[1], is_https)
-        return urls | super().urls(port)
+        return urls | {self.role: self.public_url(port)}
+
+    def public_port(self, port: int) -> int:
+        return next((url.port or HTTPS_PORT for url in self.settings.https_urls), port)
+
+    def public_url(self, port: int) -> str:
+        """Return the URL at which visitors reach the gateway, without a trailing slash."""
+        settings = self.settings
+        if settings.public_urls:
+            return settings.public_urls[0].rstrip("/")
+        if settings.hostname and not is_local_name(settings.hostname):
+            return public_names(settings.hostname).urls(port, settings.https.is_https)[self.role]
+        return self.url(port)
 
     def on_listening(self, port: int) -> None:
         settings, urls = self.settings, self.urls(port)
@@ -53,6 +151,7 @@ class CombinedProcess(GatewayProcess):
         if settings.has_console:
             _log.info("%s serves the console at %s", settings.name, urls["console"])
             warn_if_unencrypted(settings)
+        _log.info("%s serves %s at %s/", settings.name, settings.balancer, self.url(port))
         super().on_listening(port)
 
     def front_end(self, link: ClusterLink, port: int) -> FrontEndApp:
@@ -65,6 +164,30 @@ class CombinedProcess(GatewayProcess):
             # Deploys normally arrive at the bulk workers, so those get the first spool directories.
             spool_number = (self.worker_number - settings.workers) % settings.processes
             apis.append(ConsoleFrontEnd(link, console, counts, spool_number))
-        sites = self.sites(link, port, apis)
-        sites.reports = ReportRoutes(link, settings)
+        stats = GatewayStats(*self.table("redirects"), self.main_pid)
+        sites = Gateway(link, settings, self.public_url(port), stats, apis)
         return Router(settings, sites, {api.role: api for api in apis}) if apis else sites
+
+
+def bulk_rules(settings: CombinedSettings) -> dict[str, BulkRule]:
+    """Return the rule for each port that has bulk work, by the port's label."""
+    rules: dict[str, BulkRule] = dict.fromkeys(settings.api_ports, _is_work)
+    if settings.hostname:
+        reserved = settings.reserved_hosts
+        # Without a name in DNS, people also view their sites at the gateway's own name.
+        visited = settings.site_hosts if is_local_name(settings.hostname) else settings.visitor_hosts
+
+        @lru_cache(64)
+        def is_bulk(opening: Opening) -> bool:
+            host = opening.host
+            if opening.path in (TUNNEL, *REPORTS):
+                return True
+            return host not in visited and is_reserved_host(host, reserved) and _is_work(opening)
+
+        rules[""] = is_bulk
+    return rules
+
+
+def _is_work(opening: Opening) -> bool:
+    """Return False for health checks and metrics, which should neither start a process nor wait for one."""
+    return opening.path not in S3FrontEnd.own_paths

@@ -351,15 +351,12 @@ def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
 
 def _site_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
     """Yield each site's traffic per web server. A sum would decrease when one restarts, breaking counters."""
-    labels = ["site", "server"]
+    labels, servers = ["site", "server"], _by_name((it.name, it.sites or ()) for it in stats)
+    traffic = {(site, *server): totals for server, sites in servers.items() for site, *totals in sites}
     text = "HTTP requests for the site's files. Each is counted at one web server."
-    requests = CounterMetricFamily("dws_site_requests", text, labels=labels)
-    sent = CounterMetricFamily("dws_site_sent_bytes", "Response body bytes of those requests.", labels=labels)
-    for server, sites in _by_name((it.name, it.sites) for it in stats).items():
-        for site, count, size_bytes in sites or ():
-            requests.add_metric([site, *server], count)
-            sent.add_metric([site, *server], size_bytes)
-    yield from (requests, sent)
+    yield _counter("dws_site_requests", text, labels, {names: it[0] for names, it in traffic.items()})
+    text = "Response body bytes of those requests."
+    yield _counter("dws_site_sent_bytes", text, labels, {names: it[1] for names, it in traffic.items()})
 
 
 def _bucket_metrics(buckets: Sequence[BucketSize]) -> Iterator[Metric]:

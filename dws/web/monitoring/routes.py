@@ -7,15 +7,19 @@ An event stream ends after a time or size limit. The page then reconnects and re
 """
 
 import asyncio
+import base64
+import hashlib
 import logging
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+from dws.access.visibility import is_published
 from dws.doctor.rules.backup_health import HEALTH_PAGES, BackupHealth, backup_health
 from dws.errors import DwsError, Unreachable
 from dws.protocol.limits import KIB, MIB
@@ -37,10 +41,8 @@ from dws.sdk.transport.asyncio_rpc import LoopCalls
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.content.reasons import refuse
-from dws.web.base.sites.domains import is_published
 from dws.web.monitoring.counters import GatewayStats
 from dws.web.monitoring.dashboard_model import FIELDS, DashboardModel
-from dws.web.monitoring.dashboard_page import load_page
 from dws.web.monitoring.snapshot import StatsSnapshot, query_bucket_sizes
 from dws.web.server.exchange import Exchange, Stream
 from dws.web.server.headers import NO_STORE, NOSNIFF, READS, TEXT, Headers
@@ -78,6 +80,11 @@ _TEXT: Final[Headers] = [*_FRESH, TEXT]
 _EVENTS: Final[Headers] = [*_FRESH, ("content-type", "text/event-stream; charset=utf-8")]
 
 _json = msgspec.json.Encoder()
+
+DASHBOARD: Final = Path(__file__).with_name("dashboard")
+#: Each module follows those that it imports. They end up in one scope, so their top-level names must differ.
+_MODULES: Final = ("dom", "format", "chart", "tables", "panels", "feed", "gateway")
+_IMPORT_OR_EXPORT: Final = re.compile(r"^(import .*\n|export )", re.MULTILINE)
 
 
 class MonitoringRoutes:
@@ -397,3 +404,30 @@ def _since(query: str) -> float:
     """Parse `since=TIME`, the time of the newest chart point that the browser has. Return -1 if absent."""
     found = re.fullmatch(r"since=(\d{1,12}(?:\.\d{1,3})?)", query)
     return float(found[1]) if found else -1.0
+
+
+def dashboard_file(name: str) -> str:
+    return (DASHBOARD / name).read_text("utf-8")
+
+
+def load_page() -> tuple[bytes, Headers]:
+    """Join the dashboard's files into one page. Return it with headers that allow only its own code."""
+    modules = "".join(dashboard_file(f"{name}.js") for name in _MODULES)
+    script = '"use strict";\n' + _IMPORT_OR_EXPORT.sub("", modules)
+    style = dashboard_file("dashboard.css")
+    page = dashboard_file("index.html").replace("{{panels}}", dashboard_file("panels.html"))
+    page = page.replace("{{style}}", style).replace("{{script}}", script)
+    policy = (
+        f"default-src 'none'; script-src {_hash_source(script)}; style-src {_hash_source(style)}; "
+        "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    )
+    headers = [
+        ("content-type", "text/html; charset=utf-8"),
+        ("content-security-policy", policy),
+        ("x-frame-options", "DENY"),
+    ]
+    return page.encode(), headers
+
+
+def _hash_source(text: str) -> str:
+    return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"

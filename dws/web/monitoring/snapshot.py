@@ -5,14 +5,13 @@ from collections.abc import Awaitable, Callable
 
 from msgspec import Struct
 
-from dws.access.visibility import visibility
+from dws.access.visibility import hosts_by_prefix, is_published, visibility
 from dws.doctor.rules.backup_health import BackupHealth
 from dws.errors import DwsError
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import ClusterStatus, NodeStatsAre, Usage, UsageIs
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
-from dws.web.base.sites.domains import hosts_by_prefix, is_published
 
 _log = logging.getLogger("dws.http.monitoring")
 

@@ -1,30 +1,127 @@
-"""One connection to an upstream: HTTP/1.1 responses, or plain bytes, with backpressure in both directions.
+"""Connections to upstreams: opening them, and HTTP/1.1 responses or plain bytes with backpressure.
 
 httptools does the strict parsing, so a response whose framing is ambiguous is refused. Reading pauses while
 a part waits for its consumer, so a connection holds about one part however large its response is.
 """
 
 import asyncio
+import mmap
 import os
 import select
+import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache, lru_cache
+from itertools import compress
 from typing import Final, cast
 
 import httptools
+from msgspec import Struct
 
-from dws.protocol.app_streams import PART_MIN_BYTES
+from dws.protocol.app_streams import PART_MAX_BYTES, PART_MIN_BYTES
 from dws.protocol.limits import HEAD_MAX_BYTES, KIB
-from dws.web.proxy.response_fields import ResponseFields
+from dws.protocol.messages import DOWN, FORBIDDEN, UpstreamReport
+from dws.runtime.keepalive import keep_alive
+from dws.runtime.tls_client import WRONG_NAME_CODES, client_context
+from dws.tenancy.upstreams import UNIX, Upstream
+from dws.web.base.content.conditional import CACHE_HEADERS, private_headers
 from dws.web.server.exchange import PassOn
-from dws.web.server.headers import WITHOUT_BODY
+from dws.web.server.forwarding import PLAIN_OPTIONS, filter_response_headers
+from dws.web.server.headers import WITHOUT_BODY, Headers, ResponseHead, Spelling, status_line
 from dws.web.server.tls import Tls
 from dws.web.server.writer import undelivered_bytes
+from patterns.address import is_ip
+
+_PLAIN_OPTIONS: Final = frozenset(it.encode() for it in PLAIN_OPTIONS)
 
 #: Most responses fit into one read of this size, and are then passed on in one piece.
 _FIRST_READ_BYTES: Final = 64 * KIB
 SWITCHING_PROTOCOLS: Final = 101
+
+CONNECT_TIMEOUT_S: Final = 5.0
+#: How long one of several addresses may take, so that an unreachable IPv6 address leaves time for IPv4.
+_ADDRESS_TIMEOUT_S: Final = 2.0
+
+#: Returns why an IP address and port, or the path of a socket and 0, must not be connected to, or "".
+Guard = Callable[[str, int], str]
+
+
+class _Layout(Struct, frozen=True, gc=False):
+    """What follows from the names of a response's fields. The lists have one item for each field.
+
+    Attributes:
+        positions: The positions of the fields with each lower-case name.
+        template: A format for all values, which yields the forwarded lines except Date and Content-Length.
+        private_template: The same without the headers about caching.
+    """
+
+    names: list[str]
+    is_forwarded: list[bool]
+    positions: dict[str, list[int]]
+    spelling: Spelling
+    template: bytes
+    private_template: bytes
+
+
+def _layout(name_lines: bytes, connection: str = "") -> _Layout:
+    spelled = name_lines.decode().split()
+    names = [it.lower() for it in spelled]
+    # Of all values, only that of Connection decides what is forwarded.
+    kept = dict(filter_response_headers(((it, connection) for it in names), keeps_length=True))
+    positions: dict[str, list[int]] = {}
+    for position, name in enumerate(names):
+        positions.setdefault(name, []).append(position)
+    copied = kept.keys() - {"date", "content-length"}
+    spelling = Spelling(zip(names, spelled, strict=True))
+
+    def template(wanted: set[str]) -> bytes:
+        lines = (f"{it.replace('%', '%%')}: %b\r\n" if it.lower() in wanted else "%.0b" for it in spelled)
+        return "".join(lines).encode()
+
+    private = template({it for it in copied if not it.endswith(CACHE_HEADERS)})
+    return _Layout(names, [it in kept for it in names], positions, spelling, template(copied), private)
+
+
+@lru_cache(16)
+def _private_caching(cache_control: bytes) -> str:
+    return private_headers([("cache-control", cache_control.decode("latin-1"))])[0][1]
+
+
+#: Each upstream sends the same names in the same order. Only layouts of a usual size are cached.
+_cached_layout: Final = lru_cache(64)(_layout)
+
+
+class ResponseFields:
+    """The fields that httptools has parsed and validated, given as name, value, name, value, and so on."""
+
+    __slots__ = ("_layout", "_values", "spelling")
+
+    def __init__(self, raw: list[bytes]) -> None:
+        self._values = tuple(map(bytes.rstrip, raw[1::2]))
+        name_lines = b"\n".join(raw[::2])
+        self._layout = _cached_layout(name_lines) if len(name_lines) <= KIB else _layout(name_lines)
+        self.spelling = self._layout.spelling
+        """The lower-case names of all fields, with the way in which the upstream wrote each."""
+        if (connection := self.get("connection")) and connection not in _PLAIN_OPTIONS:
+            self._layout = _layout(name_lines, connection.decode("latin-1"))
+
+    def get(self, name: str) -> bytes:
+        """Return the values of the fields with a lower-case name, joined by commas, or b""."""
+        return b",".join(map(self._values.__getitem__, self._layout.positions.get(name, ())))
+
+    def headers(self) -> Headers:
+        """Return the fields that are not hop-by-hop, with lower-case names."""
+        values = b"\n".join(self._values).decode("latin-1").split("\n")
+        return list(compress(zip(self._layout.names, values, strict=False), self._layout.is_forwarded))
+
+    def head(self, status: int, length: int, *, is_private: bool = False) -> ResponseHead:
+        """Serialize `headers`, or their `private_headers`, for a body of this length."""
+        template, own = self._layout.template, f"{self.spelling['content-length']}: {length}\r\n"
+        if is_private:
+            template, caching = self._layout.private_template, _private_caching(self.get("cache-control"))
+            own = f"{self.spelling['cache-control']}: {caching}\r\n{own}"
+        return ResponseHead(status_line(status) + template % self._values + own.encode(), length)
 
 
 class UpstreamError(Exception):
@@ -324,3 +421,102 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     def on_message_complete(self) -> None:
         self.is_complete = self._is_parser_ready = bool(self.status)
+
+
+class NotConnected(UpstreamError):
+    """No upstream accepted a connection, so none can have received the request."""
+
+    def __init__(self, text: str, state: str = DOWN, status: int = 502) -> None:
+        super().__init__(text, status)
+        self.report = UpstreamReport(state, text)
+
+
+class Dialer:
+    """The source of one thread's connections to upstreams, which share one buffer for reading."""
+
+    def __init__(self) -> None:
+        # A mapping takes memory only as far as it is used.
+        self._buffer = memoryview(mmap.mmap(-1, PART_MAX_BYTES, mmap.MAP_PRIVATE))
+
+    def new_connection(self, tls: Tls | None = None) -> UpstreamConnection:
+        return UpstreamConnection(self._buffer, tls)
+
+    async def connect(
+        self, upstream: Upstream, guard: Guard = lambda address, port: "", *, verify_tls: bool = True
+    ) -> UpstreamConnection:
+        """Connect to an upstream. Raises NotConnected. This must run in a task."""
+        tls = _client_context(verify_tls) if upstream.scheme == "https" else None
+        return await self.connect_with(upstream, guard, tls, upstream.tls_name or upstream.host)
+
+    async def connect_with(
+        self, upstream: Upstream, guard: Guard, tls: ssl.SSLContext | None, tls_name: str
+    ) -> UpstreamConnection:
+        """Connect with the given TLS settings. The guard sees the very addresses that are connected to."""
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                if upstream.scheme == UNIX:
+                    _check(guard, upstream.authority, 0)
+                    return (await loop.create_unix_connection(self.new_connection, upstream.authority))[1]
+                *first, last = addresses = await _resolve(upstream)
+                for address in addresses:
+                    _check(guard, address, upstream.port)
+                for address in first:
+                    try:
+                        async with asyncio.timeout(_ADDRESS_TIMEOUT_S):
+                            return await self._open(address, upstream.port, tls, tls_name)
+                    except ssl.SSLError:
+                        raise
+                    except OSError:
+                        continue  # the last address reports the error
+                return await self._open(last, upstream.port, tls, tls_name)
+        except (OSError, UnicodeError) as error:
+            raise NotConnected(_describe(error)) from None
+
+    async def _open(
+        self, address: str, port: int, tls: ssl.SSLContext | None, name: str
+    ) -> UpstreamConnection:
+        transport, connection = await asyncio.get_running_loop().create_connection(
+            lambda: self.new_connection(Tls(tls, name) if tls else None), address, port
+        )
+        if not transport.is_closing():
+            keep_alive(transport.get_extra_info("socket"))
+        await connection.handshake()
+        return connection
+
+
+async def _resolve(upstream: Upstream) -> list[str]:
+    if is_ip(host := upstream.host):
+        return [host]
+    found = await asyncio.get_running_loop().getaddrinfo(host, upstream.port, type=socket.SOCK_STREAM)
+    return list(dict.fromkeys(str(address[0]) for *_, address in found))
+
+
+def _check(guard: Guard, address: str, port: int) -> None:
+    if reason := guard(address, port):
+        raise NotConnected(reason, FORBIDDEN)
+
+
+@cache
+def _client_context(verifies: bool) -> ssl.SSLContext:
+    context = client_context()
+    if not verifies:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def _describe(error: OSError | UnicodeError) -> str:
+    match error:
+        case ssl.SSLCertVerificationError(verify_code=code) if code in WRONG_NAME_CODES:
+            return f"certificate verify failed: {error.verify_message} --tls-name gives the name to expect"
+        case ssl.SSLCertVerificationError():
+            return f"certificate verify failed: {error.verify_message}; SSL_CERT_FILE can name its authority"
+        case ssl.SSLError():
+            return f"TLS failed: {error.reason or error}; if the server does not use TLS, use http://"
+        case socket.gaierror() | UnicodeError():
+            return "its name cannot be resolved"
+        case TimeoutError():
+            return f"cannot connect within {CONNECT_TIMEOUT_S:g} s"
+        case OSError(errno=int(number)):
+            return f"cannot connect: {os.strerror(number)}"
+    return "it closed the connection during the TLS handshake"

@@ -1,21 +1,47 @@
-"""Checks a request against its guards, for sites and for the console."""
+"""Checks a request against its guards, such as a site's password, for sites and for the console.
 
-from collections.abc import Collection, Sequence
+A password's hash is slow on purpose. A process computes one at a time in a thread, and caches the result.
+Guessing therefore delays neither visitors who have signed in nor those of other buckets.
+
+Each address has a limit on wrong guesses. At the limit, only credentials that this same address has had
+checked still work. Those of other addresses must not, or the cache would confirm guesses at full speed.
+"""
+
+import os
+from collections.abc import Collection, Hashable, Sequence
 from math import ceil
 from time import monotonic
+from typing import Final
 
-from dws.access.basic_auth import AuthRule, credentials_of
+from blake3 import blake3
+
+from dws.access.addresses import Address
+from dws.access.basic_auth import NEEDS_PASSWORD, AuthRule, credentials_of
 from dws.access.password_settings import Password, Protection
-from dws.access.rate_limits import RateLimiter
+from dws.access.rate_limits import RateLimiter, parse_rate
+from dws.errors import TryAgain
 from dws.primitives.cache import Cache
 from dws.routing.admission import AddressList, Login, RateLimit, admits
 from dws.routing.guards import Block, Guard, Token
-from dws.web.base.auth.password_checks import PasswordChecks
+from dws.sdk.transport.cache_loader import LoadingSection
+from dws.tenancy.config import PasswordSetting, top_folder
+from dws.tenancy.passwords import matches
+from dws.tenancy.records import SitePassword
 from dws.web.base.auth.permission import Permission, authorization
+from dws.web.base.transfers.fair_threads import FairThreads
 from dws.web.proxy.proxies import Proxies
+from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import HttpError
 from dws.web.server.trusted_proxies import TrustedProxies
+
+#: The different credentials that may wait for their verification.
+WAITING_MAX: Final = 200
+_WAIT_S: Final = 30.0
+_KEY_BYTES: Final = 32
+_BUSY: Final = "too many sign-ins to this site at once; retry later"
+#: The wrong guesses that one address may make for one password. A repeated guess counts once.
+GUESSES: Final = parse_rate("20/min")
 
 
 class GuardChecks:
@@ -70,3 +96,66 @@ def is_meant_for(protection: Protection, request: Exchange) -> bool:
     if isinstance(protection, AuthRule):
         return protection.refusal(authorization(request)) is None
     return credentials_of(authorization(request)).partition(":")[0] in protection.users
+
+
+class PasswordChecks:
+    """The password checks of one process. Use it only on the event loop's thread."""
+
+    def __init__(self, cache: Cache) -> None:
+        self._results: LoadingSection[Hashable, bool] = LoadingSection(cache)
+        self._attempts: LoadingSection[Hashable, bool] = LoadingSection(cache)
+        self._guesses = RateLimiter()
+        self._key = os.urandom(_KEY_BYTES)
+        self._waiting = SharedBudget(WAITING_MAX, _BUSY)
+        self._hashing = FairThreads(1, when_full=_BUSY, wait_s=_WAIT_S)
+
+    async def check(self, protection: Protection, authorization: Sequence[str], address: Address) -> None:
+        """Raise HttpError unless the values of a request's Authorization headers satisfy `protection`."""
+        if isinstance(protection, AuthRule) and protection.error and (refusal := protection.refusal(())):
+            raise HttpError(*refusal)
+        try:
+            if not await self._accepts(protection, authorization, address.subscriber):
+                raise HttpError(*NEEDS_PASSWORD, reason=_reason(authorization))
+        except TryAgain as error:
+            raise HttpError(429, str(error), (("retry-after", f"{GUESSES.interval_s:.0f}"),)) from None
+
+    async def _accepts(self, protection: Protection, authorization: Sequence[str], visitor: int) -> bool:
+        if not (credentials := credentials_of(authorization)):
+            return False
+        limit = protection if isinstance(protection, AuthRule) else protection.prefix
+        user, _, password = credentials.partition(":")
+        stored = protection if isinstance(protection, AuthRule) else protection.users.get(user)
+        digest = blake3(credentials.encode(), key=self._key).digest()
+
+        async def attempt() -> tuple[bool, int]:
+            # The guess counts before its result is known, so that parallel guesses are limited too.
+            if self._guesses.take(limit, visitor, GUESSES, monotonic()):
+                raise TryAgain("too many wrong passwords from this address; retry later")
+            if isinstance(protection, AuthRule):
+                is_right = protection.refusal(authorization) is None
+            else:
+                is_right = await self._matches(protection, user, password, digest)
+            if is_right:
+                self._guesses.give_back(limit, visitor, GUESSES)
+            return is_right, 3 * _KEY_BYTES
+
+        return await self._attempts.load((visitor, limit, stored, digest), attempt)
+
+    async def _matches(self, setting: PasswordSetting, user: str, password: str, digest: bytes) -> bool:
+        # An unknown user takes as long as a known one, so the time does not reveal the names.
+        record = setting.users.get(user) or next(iter(setting.users.values()), SitePassword("", user))
+
+        async def verify() -> tuple[bool, int]:
+            bucket = top_folder(setting.prefix)
+            with Claim(self._waiting, 1, bucket):
+                return await self._hashing.run(bucket, matches, record, password), 2 * _KEY_BYTES
+
+        is_right = await self._results.load((setting.prefix, record.scrypt, digest), verify)
+        return is_right and user in setting.users
+
+
+def _reason(authorization: Sequence[str]) -> str:
+    """Return the reason for a refusal. It omits the user name, which may be a password in the wrong field."""
+    if credentials_of(authorization):
+        return "the user name or the site's password is wrong"
+    return "the site requires a password, but the request has none"

@@ -32,8 +32,13 @@ from dws.protocol.roles import NODE
 from dws.runtime.files.memory_file import secret_path
 from dws.runtime.keepalive import keep_alive
 from dws.tenancy.upstreams import Upstream
-from dws.web.proxy.connection import UpstreamConnection, UpstreamError
-from dws.web.proxy.dialer import CONNECT_TIMEOUT_S, Dialer, NotConnected
+from dws.web.proxy.connection import (
+    CONNECT_TIMEOUT_S,
+    Dialer,
+    NotConnected,
+    UpstreamConnection,
+    UpstreamError,
+)
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.connection import NO_LINGER
 from dws.web.server.tls import Tls

@@ -4,20 +4,28 @@ The host name alone decides, except for NAME.localhost: `photos.localhost` may b
 `minio.localhost` the endpoint of a path-style client. There, NAME is the bucket if that bucket exists, or if
 the request makes no sense in path style. The decision never depends on the sender, so a missing permission
 cannot send a request to another bucket.
+
+A request with its bucket in an unknown host name would be read as path-style, and reach the wrong bucket or
+key. Only a list of the gateway's host names separates the two styles reliably. Without that list, a host name
+is refused only on strong evidence, because path-style clients may use any name. See docs/reference/s3.md.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from dws.access.principal import Action
-from dws.web.s3.auth.permissions import Permissions
+from dws.protocol.addresses import host_name, is_valid_ip
+from dws.tenancy.validation import is_dns_bucket
+from dws.web.s3.auth.authentication import Permissions
+from dws.web.s3.context.request import S3Request
+from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.buckets import LIST_PARAMETERS
-from dws.web.s3.operations.copies import COPY_SOURCE
+from dws.web.s3.operations.objects import COPY_SOURCE
 from dws.web.s3.parameter_checks import unknown_parameter
 from dws.web.s3.virtual_hosts import VirtualHosts
 from dws.web.s3.wire.checksums import SDK_ALGORITHM
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.storage_classes import STORAGE_CLASS
+from dws.web.s3.wire.metadata import STORAGE_CLASS
 from dws.web.s3.wire.targets import Target, target_of
 from dws.web.server.exchange import Exchange
 
@@ -25,6 +33,11 @@ from dws.web.server.exchange import Exchange
 _ENDPOINT_NAMES: Final = ("dws", "minio")
 #: The prefixes of headers that tell an upload from CreateBucket.
 _UPLOAD_HEADERS: Final = (COPY_SOURCE, SDK_ALGORITHM, STORAGE_CLASS, "x-amz-meta-")
+
+USE_PATH_STYLE: Final = (
+    "virtual-hosted-style requests are not supported at this host name: configure the client for path-style"
+    " addressing, or add the part after the bucket to --s3-domain"
+)
 
 
 class Addressing:
@@ -94,3 +107,39 @@ def _refusal(code: str, name: str, reason: str) -> S3Error:
         f"use the endpoint s3.localhost, or start the gateway with {name[:80]}.localhost in --s3-hostname"
     )
     return S3Error(code, f"{reason}. If the client uses path style, {remedy}")
+
+
+class HostCheck:
+    """Rejects the S3 requests that were taken for path-style ones, but may have their bucket in `Host`."""
+
+    def __init__(self, storage: Storage, hosts: VirtualHosts) -> None:
+        self._storage = storage
+        self._is_strict, self._own = hosts.is_strict, hosts.own_hosts
+
+    async def check(self, request: S3Request) -> None:
+        """Raise S3Error if the S3 request may have its bucket in the `Host` header instead of the path."""
+        host = host_name(request.exchange.headers.get("host", ""))
+        if request.is_virtual or host in self._own or "." not in host or is_valid_ip(host):
+            return
+        if self._is_strict:
+            raise _host_refusal(f"Host {host[:80]!r} is not a configured name of this S3 gateway")
+        for bucket in suspected_buckets(host, request.bucket, self._own):
+            if request.permissions.allows_part_of(bucket) and await self._storage.has_bucket(bucket):
+                raise _host_refusal(f"Host {host[:80]!r} starts with the name of the bucket {bucket!r}")
+
+
+def suspected_buckets(host: str, path_bucket: str, own_hosts: frozenset[str]) -> Iterator[str]:
+    """Yield the leading parts of a Host header that may be a bucket name, as in `photos.s3.example.org`."""
+    for end, character in enumerate(host[:64]):
+        if character == "." and is_dns_bucket(bucket := host[:end]):
+            endpoint = host[end + 1 :]
+            is_gateway = endpoint in own_hosts or endpoint.startswith("s3.")
+            # Both backup.example.org/photos and backup.example.co.uk/backup are likely to be path-style.
+            may_be_gateway = endpoint.count(".") >= 2 or endpoint.endswith(".localhost")
+            if is_gateway or (may_be_gateway and bucket != path_bucket):
+                yield bucket
+
+
+def _host_refusal(reason: str) -> S3Error:
+    remedy = "If the client already uses path style, start the gateway with this host name in --s3-hostname"
+    return S3Error("InvalidRequest", f"{reason}, and {USE_PATH_STYLE}. {remedy}")

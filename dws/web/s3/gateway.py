@@ -18,17 +18,18 @@ from dws.tenancy.records import CorsRule
 from dws.web.base.auth import csrf
 from dws.web.base.content.builtin_pages import RETRY_AFTER
 from dws.web.base.content.reasons import explain, internal_reason, known_bucket, note_fault
+from dws.web.base.link import ClusterLink
 from dws.web.base.transfers.resources import Transfers
-from dws.web.s3.addressing import Addressing
+from dws.web.s3.addressing import Addressing, HostCheck
 from dws.web.s3.auth.authentication import Authenticator
-from dws.web.s3.auth.form_policy import check_policy
-from dws.web.s3.context.request import S3Request
-from dws.web.s3.minio_extensions import check_not_admin_call, refuse_trace
-from dws.web.s3.routing import operation_name
-from dws.web.s3.wire import cors
-from dws.web.s3.wire.bodies import RawBody
+from dws.web.s3.context.request import RawBody, S3Request
+from dws.web.s3.context.storage import Storage
+from dws.web.s3.parameter_checks import check_not_admin_call, refuse_trace
+from dws.web.s3.routing import Operations, operation_name
+from dws.web.s3.virtual_hosts import VirtualHosts
 from dws.web.s3.wire.errors import S3Error, s3_error
-from dws.web.s3.wire.form_parser import Form, form_of
+from dws.web.s3.wire.forms import Form, check_policy, form_of
+from dws.web.s3.wire.settings import cors
 from dws.web.s3.wire.targets import Target
 from dws.web.s3.wire.xml import DECLARATION
 from dws.web.server.budget import Claim, SharedBudget
@@ -177,3 +178,12 @@ def _rules_of(config: ClusterConfig, bucket: str) -> tuple[CorsRule, ...]:
 
 def _id_line(request_id: str) -> bytes:
     return f"x-amz-request-id: {request_id}\r\n".encode()
+
+
+def build_gateway(link: ClusterLink, hosts: VirtualHosts, region: str, origins: frozenset[str]) -> S3Gateway:
+    """Return the handler. Without keys, it accepts browser writes only from `origins`."""
+    storage = Storage(link, region)
+    operations = Operations(storage, HostCheck(storage, hosts))
+    authenticator = Authenticator(link.keyring, storage.current_config, link.note_key_use)
+    addressing = Addressing(hosts, storage.has_bucket_now)
+    return S3Gateway(operations.handle, authenticator, link.transfers, addressing, origins)

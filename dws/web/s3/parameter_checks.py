@@ -1,21 +1,108 @@
-"""Checks that an operation implements everything that a request asks for.
+"""Checks that dws implements everything that a request asks for, and answers for the features that it lacks.
 
 A query parameter that S3 and MinIO do not define, such as a cache buster, is ignored. The exception is a
 write that a newer S3 may take for another operation: `DELETE /bucket/key?new` must not delete the object. An
 unknown precondition is refused, because it may be all that protects an object.
+
+Reading a setting that dws lacks returns what S3 does when it is unset, so clients can continue.
+Changing it returns NotImplemented, so that nobody relies on it.
 """
 
+import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+import msgspec
 
 from dws.protocol.s3.checksums import CHECKSUM_PREFIX
-from dws.web.s3.context.request import S3Request
-from dws.web.s3.operations.unsupported import UNSUPPORTED
+from dws.web.s3.context.request import S3Request, respond_xml
+from dws.web.s3.context.storage import Storage
+from dws.web.s3.operations.multipart import OBJECT_SIZE
 from dws.web.s3.wire.checksums import checksum_fields
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.upload_checks import OBJECT_SIZE
-from dws.web.s3.wire.xml import OWNER_ID
+from dws.web.s3.wire.xml import OWNER_ID, fields
+from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS
+
+#: Patterns for the calls of MinIO's admin API, and what replaces them. The first match applies.
+_ADMIN_ADVICE: Final = {
+    "/log$": "show the nodes' warnings and the refused requests with `dws logs`",
+    "import-iam|import-bucket": "bring buckets and access keys from MinIO with `dws import`",
+    "export-": "save the buckets and access keys with `dws backup`",
+    "set-bucket-quota": "set a quota with `dws bucket set BUCKET --quota SIZE`",
+    "get-bucket-quota": "show a quota with `dws bucket show BUCKET`",
+    "remove-(user|canned)|delete-service|set-(user|group)-status|revoke": (
+        "end a key's access with `dws access-key revoke NAME`"
+    ),
+    "(list|info)-(users|service|access|canned)|user-info|policy-entities|groups?$": (
+        "list the keys and their rights with `dws access-key ls`"
+    ),
+    "user|service-account|policy|group": (
+        "create a key together with its rights: `dws access-key create NAME --objects /BUCKET/`. Add"
+        " `--import FILE` to choose its id and secret"
+    ),
+    "remote-target|replication|tier": "keep a copy elsewhere with `dws backup-schedule`",
+    "config": "show and change settings with `dws config`",
+    "heal": "dws repairs copies by itself; check the cluster with `dws doctor`",
+    "pools|rebalance": "manage hosts with `dws host ls`, `dws host invite` and `dws host remove`",
+}
+_OTHER_ADMIN_ADVICE: Final = (
+    "show the cluster with `dws status`, or check that it serves with `dws host ready`"
+)
+#: A type of trace entry for which mc needs no details.
+_OS_TRACE: Final = 1
+
+_MINIO_PREFIX: Final = "x-minio-"
+_EXTRACT: Final = "x-minio-extract"
+_FORCE_DELETE: Final = "x-minio-force-delete"
+_SNOWBALL: Final = "x-amz-meta-snowball-auto-extract"
+_OPTION_ADVICE: Final = {
+    _EXTRACT: "download the whole zip file",
+    _FORCE_DELETE: "remove a prefix with `mc rm --recursive --force` or `dws rm -r`",
+    _SNOWBALL: "upload the archive's files one by one",
+    "x-minio-fanout-list": "upload the object once, and copy it",
+    "x-minio-source-": "copy from MinIO with `dws import`",
+}
+
+
+class Feature(NamedTuple):
+    """An S3 feature that dws lacks.
+
+    Attributes:
+        subject: The end of the names of its operations in the S3 API reference.
+        verbs: The starts of those names, separated by spaces.
+        default: The root element and content of the response that means "not configured", if there is one.
+        not_set: The error code that means "not configured", if there is one. A DELETE then succeeds.
+    """
+
+    subject: str
+    verbs: str = "Get Put Delete"
+    default: tuple[str, str] | None = None
+    not_set: str = ""
+
+
+_BUCKET_OWNER_PAYS: Final = ("RequestPaymentConfiguration", fields(Payer="BucketOwner"))
+#: The features by subresource.
+UNSUPPORTED: Final = {
+    "accelerate": Feature("BucketAccelerateConfiguration", "Get Put", ("AccelerateConfiguration", "")),
+    "analytics": Feature("BucketAnalyticsConfiguration"),
+    "encryption": Feature("BucketEncryption", not_set="ServerSideEncryptionConfigurationNotFoundError"),
+    "intelligent-tiering": Feature("BucketIntelligentTieringConfiguration"),
+    "inventory": Feature("BucketInventoryConfiguration"),
+    "logging": Feature("BucketLogging", "Get Put", ("BucketLoggingStatus", "")),
+    "metrics": Feature("BucketMetricsConfiguration"),
+    "notification": Feature("BucketNotificationConfiguration", "Get Put", ("NotificationConfiguration", "")),
+    "ownershipControls": Feature("BucketOwnershipControls", not_set="OwnershipControlsNotFoundError"),
+    "publicAccessBlock": Feature("PublicAccessBlock", not_set="NoSuchPublicAccessBlockConfiguration"),
+    "replication": Feature("BucketReplication", not_set="ReplicationConfigurationNotFoundError"),
+    "requestPayment": Feature("BucketRequestPayment", "Get Put", _BUCKET_OWNER_PAYS),
+    "restore": Feature("Object", "Restore"),
+    "select": Feature("ObjectContent", "Select"),
+    "session": Feature("Session", "Create"),
+    "torrent": Feature("ObjectTorrent", "Get"),
+    "website": Feature("BucketWebsite", not_set="NoSuchWebsiteConfiguration"),
+}
 
 #: The parameters that make a GET of an object another operation.
 READ_SELECTORS: Final = frozenset({
@@ -64,6 +151,70 @@ _ECHOED: Final = (
     "tagging-count", "version-id",
 )  # fmt: skip
 _KNOWN: Final = frozenset({*_APPLIED, *_ABOUT_REQUEST, *_ECHOED})
+
+
+async def respond_unsupported(storage: Storage, request: S3Request, subresource: str) -> None:
+    if request.key:
+        await storage.require_object(request.settings, request.key, request.version)
+    else:
+        await storage.require_bucket(request.bucket)
+    feature, text = UNSUPPORTED[subresource], f"the S3 feature {subresource!r} is not supported"
+    if request.method == "GET" and feature.default and not request.key:
+        respond_xml(request, *feature.default)
+    elif request.method == "GET" and feature.not_set:
+        raise S3Error(feature.not_set, text)
+    elif request.method == "DELETE" and feature.not_set:
+        request.respond(204)
+    else:
+        raise S3Error("NotImplemented", text)
+
+
+def _is_admin_call(exchange: Exchange) -> bool:
+    """Return True for a request of `mc admin`. Other clients may use a bucket named `minio`."""
+    return exchange.path.startswith("/minio/admin/") and "madmin-go" in exchange.headers.get("user-agent", "")
+
+
+def refuse_trace(exchange: Exchange) -> bool:
+    """Answer `mc admin trace` with advice and return True, or return False for any other request.
+
+    That command discards the body of an error. So it gets one trace entry, and fails when the stream ends.
+    """
+    if not (exchange.path.endswith("/trace") and _is_admin_call(exchange)):
+        return False
+    exchange.reason = "`mc admin trace` is not supported; follow the requests with `dws logs --all -f`"
+    entry = {"type": _OS_TRACE, "time": datetime.now(UTC), "path": exchange.reason}
+    exchange.response_bytes(200, [("content-type", "application/json")], msgspec.json.encode(entry))
+    return True
+
+
+def check_not_admin_call(exchange: Exchange) -> None:
+    """Raise S3Error for a request of `mc admin`."""
+    if _is_admin_call(exchange):
+        matching = (advice for pattern, advice in _ADMIN_ADVICE.items() if re.search(pattern, exchange.path))
+        raise S3Error("NotImplemented", f"`mc admin` is not supported; {next(matching, _OTHER_ADMIN_ADVICE)}")
+
+
+def check_minio_options(request: S3Request) -> None:
+    """Raise S3Error for a header or form field with which MinIO would give another result than dws."""
+    for name, value in (request.form.fields if request.form else request.headers).items():
+        if (
+            name.startswith((_MINIO_PREFIX, _SNOWBALL))
+            and value.lower() != "false"
+            and _has_effect(name, request)
+        ):
+            matching = (advice for start, advice in _OPTION_ADVICE.items() if name.startswith(start))
+            advice = next(matching, "send the request without it")
+            raise S3Error("NotImplemented", f"MinIO's option {name[:80]} is not supported; {advice}")
+
+
+def _has_effect(option: str, request: S3Request) -> bool:
+    if option == _EXTRACT:
+        return ".zip/" in (request.key or request.query.get("prefix", ""))
+    if option == _FORCE_DELETE:
+        # DeleteBucket itself refuses a bucket that is not empty.
+        return bool(request.key) or request.method != "DELETE"
+    # CreateBucket always succeeds for an existing bucket.
+    return option != "x-minio-force-create"
 
 
 def unknown_parameter(query: Mapping[str, str], parameters: Collection[str], method: str = "DELETE") -> str:

@@ -4,12 +4,11 @@ import logging
 from contextlib import ExitStack
 
 from dws.protocol.urls import HEALTH, METRICS
-from dws.web.base.api_front_end import Api, ApiFrontEnd
 from dws.web.base.auth.csrf import own_hosts
 from dws.web.base.health import MINIO_HEALTH_PATHS
 from dws.web.base.link import ClusterLink
 from dws.web.base.metrics.request_counts import RequestCounts
-from dws.web.base.process import Process
+from dws.web.base.process import Api, ApiFrontEnd, Process
 from dws.web.base.settings import ProcessSettings
 from dws.web.s3.virtual_hosts import VirtualHosts
 from dws.web.server.exchange import Exchange
@@ -38,7 +37,7 @@ class S3GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
 
 class S3FrontEnd(ApiFrontEnd):
     role = "s3"
-    module = "dws.web.s3.application"
+    module = "dws.web.s3.gateway"
     own_paths = ApiFrontEnd.own_paths | MINIO_HEALTH_PATHS
 
     def __init__(self, link: ClusterLink, settings: S3GatewaySettings, counts: RequestCounts) -> None:
@@ -48,7 +47,7 @@ class S3FrontEnd(ApiFrontEnd):
         self._hosts = VirtualHosts(settings.s3_domains, path_style, is_strict=bool(settings.s3_hosts))
 
     def build(self) -> Api:
-        from dws.web.s3.application import build_gateway
+        from dws.web.s3.gateway import build_gateway
 
         return build_gateway(self.link, self._hosts, self._settings.s3_region, own_hosts(self._settings.host))
 

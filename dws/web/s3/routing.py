@@ -14,34 +14,36 @@ from dws.protocol.s3.checksums import CHECKSUM_PREFIX
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S
 from dws.protocol.version_ids import NULL_ID
 from dws.web.base.auth.timestamps import Timestamps
-from dws.web.s3.auth.permissions import NOT_SIGNED, needed_right
+from dws.web.s3.addressing import USE_PATH_STYLE, HostCheck
+from dws.web.s3.auth.authentication import NOT_SIGNED, needed_right
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.hosts import USE_PATH_STYLE, HostCheck
-from dws.web.s3.minio_extensions import check_minio_options
 from dws.web.s3.operations import (
-    acls,
     bucket_settings,
     buckets,
-    copies,
     deletes,
     listing,
+    locks,
     multipart,
     objects,
-    policies,
-    retention,
     tagging,
-    version_listing,
+    visibility,
 )
+from dws.web.s3.operations.multipart import OBJECT_SIZE
 from dws.web.s3.operations.reading import ObjectReader, get_attributes
-from dws.web.s3.operations.unsupported import UNSUPPORTED, respond_unsupported
-from dws.web.s3.parameter_checks import READ_SELECTORS, check_conditions, unknown_parameter
+from dws.web.s3.parameter_checks import (
+    READ_SELECTORS,
+    UNSUPPORTED,
+    check_conditions,
+    check_minio_options,
+    respond_unsupported,
+    unknown_parameter,
+)
 from dws.web.s3.wire.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import OVERRIDES
 from dws.web.s3.wire.names import check_bucket
 from dws.web.s3.wire.targets import Target
-from dws.web.s3.wire.upload_checks import OBJECT_SIZE
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS
 
@@ -106,7 +108,7 @@ OPERATIONS: Final = {
         scope=_Scope.LISTED_PREFIX, allows_anonymous=True,
     ),
     ("GET", "bucket", "versions"): Operation(
-        "ListObjectVersions", version_listing.list_versions, (*_LISTING, "key-marker", "version-id-marker"),
+        "ListObjectVersions", listing.list_versions, (*_LISTING, "key-marker", "version-id-marker"),
         scope=_Scope.LISTED_PREFIX,
     ),
     ("GET", "object", ""): Operation(
@@ -127,7 +129,7 @@ OPERATIONS: Final = {
         note="The form must be signed.",
     ),
     ("PUT", "copy", ""): Operation(
-        "CopyObject", copies.copy_object, (), (*WRITE_CONDITIONS, *SOURCE_CONDITIONS)
+        "CopyObject", objects.copy_object, (), (*WRITE_CONDITIONS, *SOURCE_CONDITIONS)
     ),
     ("DELETE", "object", ""): Operation(
         "DeleteObject", deletes.delete_object, (_VERSION,), DELETE_CONDITIONS
@@ -143,7 +145,7 @@ OPERATIONS: Final = {
     ),
     ("PUT", "copy", "uploadId"): Operation(
         "UploadPartCopy", multipart.copy_part, ("partNumber",),
-        (*SOURCE_CONDITIONS, f"{copies.COPY_SOURCE}-range"),
+        (*SOURCE_CONDITIONS, f"{objects.COPY_SOURCE}-range"),
     ),
     ("GET", "object", "uploadId"): Operation(
         "ListParts", multipart.list_parts, ("max-parts", "part-number-marker", "encoding-type")
@@ -171,30 +173,30 @@ OPERATIONS: Final = {
         note="Refuses transitions.",
     ),
     ("DELETE", "bucket", "lifecycle"): Operation("DeleteBucketLifecycle", bucket_settings.delete_lifecycle),
-    ("GET", "object", "retention"): Operation("GetObjectRetention", retention.get_retention, (_VERSION,)),
+    ("GET", "object", "retention"): Operation("GetObjectRetention", locks.get_retention, (_VERSION,)),
     ("PUT", "object", "retention"): Operation(
-        "PutObjectRetention", retention.put_retention, (_VERSION,), _CHECKSUMS
+        "PutObjectRetention", locks.put_retention, (_VERSION,), _CHECKSUMS
     ),
-    ("GET", "object", "legal-hold"): Operation("GetObjectLegalHold", retention.get_legal_hold, (_VERSION,)),
+    ("GET", "object", "legal-hold"): Operation("GetObjectLegalHold", locks.get_legal_hold, (_VERSION,)),
     ("PUT", "object", "legal-hold"): Operation(
-        "PutObjectLegalHold", retention.put_legal_hold, (_VERSION,), _CHECKSUMS
+        "PutObjectLegalHold", locks.put_legal_hold, (_VERSION,), _CHECKSUMS
     ),
-    ("GET", "bucket", "acl"): Operation("GetBucketAcl", acls.get_bucket_acl),
+    ("GET", "bucket", "acl"): Operation("GetBucketAcl", visibility.get_bucket_acl),
     ("PUT", "bucket", "acl"): Operation(
-        "PutBucketAcl", acls.put_bucket_acl, note="Only `private` and `public-read`."
+        "PutBucketAcl", visibility.put_bucket_acl, note="Only `private` and `public-read`."
     ),
-    ("GET", "object", "acl"): Operation("GetObjectAcl", acls.get_object_acl, (_VERSION,)),
+    ("GET", "object", "acl"): Operation("GetObjectAcl", visibility.get_object_acl, (_VERSION,)),
     ("PUT", "object", "acl"): Operation(
-        "PutObjectAcl", acls.put_object_acl, (_VERSION,), _CHECKSUMS,
+        "PutObjectAcl", visibility.put_object_acl, (_VERSION,), _CHECKSUMS,
         note="Changes nothing. Refuses any right that the bucket does not give.",
     ),
-    ("GET", "bucket", "policy"): Operation("GetBucketPolicy", policies.get_policy),
+    ("GET", "bucket", "policy"): Operation("GetBucketPolicy", visibility.get_policy),
     ("PUT", "bucket", "policy"): Operation(
-        "PutBucketPolicy", policies.put_policy,
+        "PutBucketPolicy", visibility.put_policy,
         note="Only `s3:GetObject` and `s3:ListBucket` for everyone. A read can name objects and patterns."
     ),
-    ("DELETE", "bucket", "policy"): Operation("DeleteBucketPolicy", policies.delete_policy),
-    ("GET", "bucket", "policyStatus"): Operation("GetBucketPolicyStatus", policies.get_policy_status),
+    ("DELETE", "bucket", "policy"): Operation("DeleteBucketPolicy", visibility.delete_policy),
+    ("GET", "bucket", "policyStatus"): Operation("GetBucketPolicyStatus", visibility.get_policy_status),
     ("GET", "bucket", "cors"): Operation("GetBucketCors", bucket_settings.get_cors),
     ("PUT", "bucket", "cors"): Operation("PutBucketCors", bucket_settings.put_cors),
     ("DELETE", "bucket", "cors"): Operation("DeleteBucketCors", bucket_settings.delete_cors),
@@ -212,7 +214,7 @@ OPERATIONS: Final = {
 SUPPORTED: Final = frozenset(subresource for _, _, subresource in OPERATIONS)
 _SUBRESOURCES: Final = SUPPORTED.union(UNSUPPORTED) - {""}
 _UPLOAD_HANDLERS: Final = (
-    objects.put_object, objects.post_object, copies.copy_object, multipart.create_upload,
+    objects.put_object, objects.post_object, objects.copy_object, multipart.create_upload,
 )  # fmt: skip
 #: The parameters of an object listing that ListBuckets lacks.
 _NEED_BUCKET: Final = frozenset(OPERATIONS["GET", "bucket", ""].parameters) - {*buckets.LIST_PARAMETERS}
@@ -248,7 +250,7 @@ class Operations:
             else:
                 await operation.handler(self._storage, request)
                 if operation.handler in _UPLOAD_HANDLERS:
-                    acls.note_ignored_acl(self._ignored_acls, request)
+                    visibility.note_ignored_acl(self._ignored_acls, request)
         elif target == "service":
             raise S3Error("MethodNotAllowed", _NO_BUCKET)
         elif subresource in UNSUPPORTED:
@@ -271,7 +273,7 @@ def _target_kind(method: str, target: Target | S3Request, headers: Mapping[str, 
         return "form"
     if not target.key:
         return "bucket" if target.bucket else "service"
-    return "copy" if method == "PUT" and copies.COPY_SOURCE in headers else "object"
+    return "copy" if method == "PUT" and objects.COPY_SOURCE in headers else "object"
 
 
 def _subresource(method: str, target: Target | S3Request) -> str:

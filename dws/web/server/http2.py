@@ -2,32 +2,55 @@
 
 Responses take turns of a few frames, so a large one never holds up a small one. Bytes are serialized only
 when both the client's windows and the socket accept them. Until then, they are held by reference.
+
+A browser starts up to a hundred uploads, and each takes memory. If the process has too many, further ones are
+refused before they start, and the client is asked for fewer streams. It then queues them (RFC 9113, 8.7).
+
+Header fields are translated to and from the form of HTTP/1.1 (RFC 9113, 8). Handlers therefore apply the same
+rules to both protocols, and cache one serialized head for both.
 """
 
+import asyncio
 import logging
 from collections import deque
+from functools import lru_cache
 from typing import Final
+from urllib.parse import unquote
 
 from dws.primitives.minimum_rate import MinimumRate
-from dws.protocol.limits import KIB, MIB
-from dws.web.server.budget import Claim
-from dws.web.server.exchange import BODY_READ_BYTES, CONTINUE, Exchange
-from dws.web.server.http2_messages import exchange_of, response_fields
-from dws.web.server.http2_stream import Http2Stream
-from dws.web.server.http2_uploads import GUARANTEED_UPLOADS, UploadStreams
+from dws.protocol.limits import HEAD_MAX_BYTES, KIB, MIB
+from dws.web.server.budget import Claim, SharedBudget
+from dws.web.server.exchange import BODY_READ_BYTES, CONTINUE, Channel, Exchange
+from dws.web.server.headers import HttpError
 from dws.web.server.interfaces import IDLE_S, READ_BYTES, SLICE_BYTES, ClientConnection
-from dws.web.server.nghttp2.session import (
+from dws.web.server.nghttp2 import (
     INITIAL_WINDOW_BYTES,
     STREAMS_MAX,
     BodyEnded,
     DataReceived,
     ErrorCode,
+    PackedFields,
     PingAnswered,
     RequestReceived,
     Session,
     StreamClosed,
 )
-from dws.web.server.writer import STALLED_S
+from dws.web.server.parser import OTHER_METHOD, is_known_method, quoted_target
+from dws.web.server.request_fields import NO_FIELDS, RawFields, checked_fields, head_too_large
+from dws.web.server.writer import PIECE_BYTES, STALLED_S, ContentRange, OutputQueue
+
+_VERSION: Final = "2.0"
+_COLON: Final = ord(":")
+#: A client must reject a response that has one of these fields.
+_CONNECTION_FIELDS: Final = frozenset(
+    {b"connection", b"keep-alive", b"proxy-connection", b"te", b"transfer-encoding", b"upgrade"}
+)
+_CACHED_HEAD_MAX_BYTES: Final = 2 * KIB
+
+#: The uploads that a connection can always run. Browsers run as many over HTTP/1.1.
+GUARANTEED_UPLOADS: Final = 6
+#: The time without uploads before the limit is lifted. Lifting it sooner could refuse a queued upload again.
+QUIET_S: Final = 5.0
 
 _log = logging.getLogger("dws.http.http2")
 
@@ -56,6 +79,223 @@ _FRAMES_PER_RESPONSE: Final = 5
 #: A client may acknowledge each part of a response in both of its windows, and add a ping.
 _FRAMES_PER_PART: Final = 3
 _SENT_BYTES_PER_FRAME: Final = 512
+
+
+def exchange_of(request: RequestReceived, channel: Channel) -> Exchange:
+    """Return the exchange for a request. Its `refusal` is set if HTTP/1.1 would refuse the same request."""
+    fields, pseudo, start = request.fields, {}, 0
+    while start < len(fields) and fields[start][0] == _COLON:
+        pseudo[fields[start]] = fields[start + 1]
+        start += 2
+    fields, method = fields[start:], pseudo[b":method"]
+    path, mark, query = quoted_target(pseudo.get(b":path", b"")).decode().partition("#")[0].partition("?")
+    try:
+        if request.size_bytes > HEAD_MAX_BYTES:
+            fields = []
+            raise head_too_large()
+        refusal = None if is_known_method(method) else OTHER_METHOD
+        if pseudo[b":scheme"].lower() not in (b"https", b"http"):
+            # The library checks the path only for these schemes.
+            raise HttpError(400, "the request's scheme is neither https nor http")
+        fields = _http1_fields(fields, pseudo.get(b":authority"), has_body=request.has_body)
+        known = checked_fields("1.1", fields)
+    except HttpError as error:
+        # The original's traceback would form a reference cycle that holds the whole connection.
+        known, refusal = NO_FIELDS, HttpError(error.status, error.text)
+    return Exchange(
+        channel, method.decode("latin-1"), _VERSION, path, unquote(path) if "%" in path else path, query,
+        known, fields, refusal=refusal, is_received=not request.has_body,
+        has_empty_query=bool(mark) and not query,
+    )  # fmt: skip
+
+
+def _http1_fields(fields: RawFields, authority: bytes | None, *, has_body: bool) -> RawFields:
+    names = fields[::2]
+    if authority is not None:
+        if b"host" not in names:
+            fields += b"host", authority
+        elif fields[2 * names.index(b"host") + 1].lower() != authority.lower():
+            raise HttpError(400, "the Host header differs from the :authority field")
+    if has_body and b"content-length" not in names:
+        fields += b"transfer-encoding", b"chunked"
+    return _with_joined_cookies(fields) if names.count(b"cookie") > 1 else fields
+
+
+def _with_joined_cookies(fields: RawFields) -> RawFields:
+    """Return the fields with one Cookie field. Browsers send one for each cookie, which compresses better."""
+    others: RawFields = []
+    cookies = []
+    for name, value in zip(fields[::2], fields[1::2], strict=True):
+        if name == b"cookie":
+            cookies.append(value)
+        else:
+            others += name, value
+    return [*others, b"cookie", b"; ".join(cookies)]
+
+
+def response_fields(lines: bytes) -> PackedFields:
+    """Translate serialized header lines, which may begin with a status line."""
+    return _cached_translation(lines) if len(lines) <= _CACHED_HEAD_MAX_BYTES else _translation(lines)
+
+
+def _translation(lines: bytes) -> PackedFields:
+    fields = []
+    if lines.startswith(b"HTTP/"):
+        status_line, _, lines = lines.partition(b"\r\n")
+        fields.append((b":status", status_line.split()[1]))
+    for line in lines.splitlines():
+        name, _, value = line.partition(b":")
+        if (name := name.lower()) and name not in _CONNECTION_FIELDS:
+            fields.append((name, value.strip()))
+    return PackedFields(fields)
+
+
+_cached_translation: Final = lru_cache(2048)(_translation)
+
+
+class Http2Stream(OutputQueue):
+    """One stream, as the `Channel` of its exchange. It only queues the response; its owner sends it.
+
+    Attributes:
+        is_continue_due: True if 100 Continue is waiting to be sent.
+        head: The response's head while it is waiting to be sent.
+        is_truncated: True if the stream must end with a reset, after the bytes that are waiting.
+        is_closed: True once nothing more can be sent.
+        consumed_bytes: The bytes of the request body for which the client's window was reopened.
+        recent_bytes: How many of those were consumed since the last tick.
+        active_at: When the stream last sent bytes, or had none to send.
+    """
+
+    # Most streams never change most of these, so class attributes save time per request.
+    is_continue_due = is_truncated = is_closed = False
+    head: list[PackedFields] | None = None
+    consumed_bytes = recent_bytes = 0
+    _is_cancelled = False
+    _left: asyncio.Event | None = None
+
+    def __init__(self, owner: "Http2", stream_id: int) -> None:
+        connection = owner.connection
+        self.id = stream_id
+        self.service, self.tls = connection.service, connection.tls
+        self.host, self.port = connection.host, connection.port
+        self.active_at = connection.service.now
+        self._owner = owner
+        self._waiting = deque()
+
+    # -- called by its exchange and the handler ------------------------------------------------------
+
+    @property
+    def writer(self) -> "Http2Stream":
+        return self
+
+    @property
+    def left(self) -> asyncio.Event:
+        if self._left is None:
+            self._left = asyncio.Event()
+            if self._is_cancelled:
+                self._left.set()
+        return self._left
+
+    def has_client_closed(self) -> bool:
+        return self._is_cancelled or self._owner.connection.has_client_closed()
+
+    def send_continue(self) -> None:
+        self.is_continue_due = True
+        self.wake()
+
+    def start_response(
+        self, exchange: Exchange, lines: bytes, size_bytes: int | None, body: bytes | memoryview
+    ) -> None:
+        self.head = [response_fields(lines), response_fields(self.service.end_of_head())]
+        if exchange.extra_lines:
+            self.head.append(response_fields(exchange.extra_lines))
+        self.write(body)
+
+    def write(self, data: bytes | memoryview | ContentRange) -> None:
+        self.add(data)
+        self._owner.wake(self)
+
+    def write_now(self, data: bytes | memoryview) -> bool:
+        self.write(data)
+        return False
+
+    def switch(self, exchange: Exchange) -> bool:
+        return False
+
+    def wake(self) -> None:
+        self._owner.wake(self)
+
+    def truncate(self, exchange: Exchange, *, has_length: bool) -> None:
+        self.is_truncated = True
+
+    def abort(self) -> None:
+        self.is_truncated = True
+        self.head = None
+        self.discard()
+        self.wake()
+
+    def uploaded_bytes(self, exchange: Exchange) -> int:
+        # A browser's uploads share one line unevenly, so a stream can be silent for minutes.
+        return self._owner.uploaded_bytes
+
+    def is_closing(self) -> bool:
+        return self.is_closed
+
+    # -- called by its owner -------------------------------------------------------------------------
+
+    def take(self, max_bytes: int) -> bytes | memoryview:
+        """Dequeue the next bytes of the body, of which there must be some. Raises OSError."""
+        part = self._waiting.popleft()
+        piece: bytes | memoryview
+        if isinstance(part, ContentRange):
+            piece = part.read(max_bytes)
+            if len(part):
+                self._waiting.appendleft(part)
+        elif len(part) > max_bytes:
+            piece = memoryview(part)[:max_bytes]
+            self._waiting.appendleft(memoryview(part)[max_bytes:])
+        else:
+            piece = part
+        self.waiting_bytes -= len(piece)
+        if self.waiting_bytes < PIECE_BYTES:
+            self._notify()
+        return piece
+
+    def cancel(self) -> None:
+        """Drop the unfinished response, and tell the handler that the client has left."""
+        self._is_cancelled = True
+        if self._left is not None:
+            self._left.set()
+        self.discard()
+
+
+class UploadStreams:
+    """The streams of one connection that have a request body. All connections share `spare`."""
+
+    def __init__(self, spare: SharedBudget) -> None:
+        self.is_limited = False
+        """True while the client should open only GUARANTEED_UPLOADS streams."""
+        self._spare = spare
+        self._open: dict[int, Claim] = {}
+        self._closed_at = 0.0
+
+    def admit(self, stream_id: int) -> bool:
+        """Count a new upload, or return False if it must be refused."""
+        claim = Claim(self._spare)
+        if len(self._open) >= GUARANTEED_UPLOADS and not claim.try_add(1):
+            self.is_limited = True
+            return False
+        self._open[stream_id] = claim
+        return True
+
+    def close(self, stream_id: int, now: float) -> None:
+        if (claim := self._open.pop(stream_id, None)) is not None:
+            claim.release()
+            self._closed_at = now
+
+    def tick(self, now: float) -> None:
+        if not self._open and now - self._closed_at >= QUIET_S:
+            self.is_limited = False
 
 
 class FrameBudget:

@@ -26,13 +26,11 @@ from dws.errors import ConfigError, Refused
 from dws.runtime.keepalive import keep_alive
 from dws.runtime.listener_store import take_inherited
 from dws.runtime.prefork import DRAIN_S
+from dws.web.server import nghttp2
 from dws.web.server.certificates import Certificate, ExpiryReminder
-from dws.web.server.connection import Connection
+from dws.web.server.connection import Connection, HttpService
 from dws.web.server.eager import run_eagerly
-from dws.web.server.handover.bulk_worker import BulkWorker
-from dws.web.server.handover.channel import Peer
-from dws.web.server.nghttp2 import api as nghttp2
-from dws.web.server.service import HttpService
+from dws.web.server.handover import BulkWorker, Peer
 from dws.web.server.tls import ServerSession
 from dws.web.server.writer import TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES
 from patterns.address import Address, plain_host
@@ -178,7 +176,7 @@ async def serve_http(
     bulk: BulkWorker | None = None,
     is_replaced: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listeners.
+    """Serve an application (see connection.py) until SIGINT or SIGTERM, then close the listeners.
 
     `on_listening` receives the port. With a `certificate`, the server uses HTTPS, reloads the files when they
     change, and passes each certificate's expiry time to `on_certificate`. With `context_for`, it also uses

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from dws.runtime.child_command import child_command
 from dws.runtime.prefork import WorkerSlot, supervise_slots
-from dws.web.server.handover.channel import ChannelListener, Peer
+from dws.web.server.handover import ChannelListener, Peer
 from patterns.zeromq import interrupts
 
 _log = logging.getLogger("dws.http.workers")

@@ -12,13 +12,18 @@ no handler, and a test tries another customer's key on every listed one. `_autho
 Raise HttpError to end a request with an error. Apps get no such write checks, even for cross-site forms.
 """
 
+import asyncio
+import logging
+from collections.abc import Collection
 from time import monotonic
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.client.tunnel import PATH as TUNNEL
 from dws.deploy.http_client import APPLY
+from dws.errors import DwsError
 from dws.protocol.addresses import is_loopback
+from dws.protocol.names import reservation_name
 from dws.protocol.releases import DEPLOY
 from dws.protocol.urls import (
     HEALTH_PATHS,
@@ -29,6 +34,7 @@ from dws.protocol.urls import (
     is_reserved,
     normalize_path,
 )
+from dws.sdk.async_client import AsyncClient
 from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import is_dns_name
 from dws.web.base.auth.csrf import is_from_local_page
@@ -48,7 +54,6 @@ from dws.web.server.headers import READS, TEXT_HEADERS
 from dws.web.server.request_fields import host_of
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
-from dws.web.sites.apps.reservations import AppReservations
 from dws.web.sites.apps.router import SHUTDOWN_GRACE_S, AppRouter
 from dws.web.sites.deploys import DeployHandler
 from dws.web.sites.static.pipeline import ONLY_READS, Pipeline, refuse_method
@@ -57,10 +62,56 @@ from dws.web.sites.uploads import UploadHandler
 if TYPE_CHECKING:
     from dws.web.sites.last_known.fallback import LastKnownFallback
 
+_log = logging.getLogger("dws.http.apps")
+
+_RESERVATION_RETRY_S: Final = 15.0
+_RESERVATION_TEXT: Final = (
+    b"This file reserves a prefix for an app. Remove it to serve the files below that prefix.\n"
+)
+
 _TICK_S: Final = 1.0
 #: These routes are open to everyone, or else require an admin key themselves.
 _WITHOUT_READ_GRANT: Final = frozenset({*HEALTH_PATHS, TLS_ASK, TUNNEL, *REPORTS})
 _WRITES: Final = ("PUT", "DELETE")
+
+
+class AppReservations:
+    """A background writer of the marker pages that reserve app URL prefixes. Event loop thread only.
+
+    The balancer knows only the apps that are running, but an app's pages must also stay hidden while it is
+    down. So the first HTTP process that sees an app stores a page such as `/_dws/apps/shop`. That page is
+    replicated, backed up and restored like any other, and the balancer reports it with the running apps.
+    Removing the page releases the prefix.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, client: AsyncClient) -> None:
+        self._loop = loop
+        self._client = client
+        self._task: asyncio.Task[None] | None = None
+
+    def reserve(self, prefixes: Collection[str]) -> None:
+        """Reserve app URL prefixes by storing a marker page for each, in a background task.
+
+        Does nothing if the previous task is still running, so the caller must call again later.
+        """
+        if prefixes and (self._task is None or self._task.done()):
+            self._task = self._loop.create_task(self._store(prefixes))
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _store(self, prefixes: Collection[str]) -> None:
+        has_failed = False
+        for prefix in prefixes:
+            try:
+                await self._client.put({reservation_name(prefix): _RESERVATION_TEXT})
+            except DwsError as error:
+                has_failed = True
+                text = "cannot reserve %s for its app, so its files may be served while the app is down: %s"
+                _log.warning(text, prefix, error)
+        if has_failed:
+            await asyncio.sleep(_RESERVATION_RETRY_S)
 
 
 class Application(FrontEndApp):

@@ -18,12 +18,12 @@ from dws.protocol.urls import DOCTOR, READY
 from dws.runtime.files.atomic_files import write_atomic
 from dws.stores.pages.page_reader import SharedPageReader
 from dws.web.base.auth.csrf import own_hosts
-from dws.web.base.content.local_store import LocalStore
+from dws.web.base.content.bodies import LocalStore
 from dws.web.base.health import send_health
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import Process
 from dws.web.base.settings import ProcessSettings
-from dws.web.monitoring.usage_reports import VisitReporter
+from dws.web.monitoring.counters import VisitReporter
 from dws.web.server.exchange import Exchange
 from dws.web.sites.application import Application
 from dws.web.sites.static.pipeline import Pipeline

@@ -11,10 +11,9 @@ proxy: The gateway serves all pages itself, so browsers do not need to reach the
 import logging
 from collections import deque
 from collections.abc import Sequence
-from contextlib import ExitStack
 from datetime import datetime
 from time import monotonic, time
-from typing import TYPE_CHECKING, ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, Final
 from urllib.parse import SplitResult, parse_qs, urlsplit
 
 import msgspec
@@ -28,7 +27,6 @@ from dws.protocol.config import REDIRECT
 from dws.protocol.limits import CHOICES_MAX, NAME_MAX_BYTES
 from dws.protocol.messages import Because, ClusterStatus, FrontEndBeat, Ping, RecentChoice, Why, to_plain
 from dws.protocol.names import format_version
-from dws.protocol.public_names import is_local_name, public_names
 from dws.protocol.urls import (
     INDEX,
     METRICS,
@@ -42,39 +40,34 @@ from dws.protocol.urls import (
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ORDERS, orders_of
-from dws.web.base.api_front_end import ApiFrontEnd
 from dws.web.base.auth.csrf import own_hosts
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.content.reasons import refuse
 from dws.web.base.host_catalog import HostCatalog
 from dws.web.base.link import ClusterLink
-from dws.web.base.process import Process
+from dws.web.base.process import ApiFrontEnd
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.previews import PreviewCertificates
-from dws.web.certificates.settings import HTTPS_PORT
-from dws.web.monitoring.counters import ROW_BYTES, GatewayStats
+from dws.web.monitoring.counters import GatewayStats, VisitReporters
 from dws.web.monitoring.routes import PATHS as MONITORING_PATHS
 from dws.web.monitoring.routes import MonitoringRoutes
-from dws.web.monitoring.usage_reports import VisitReporters
-from dws.web.server.certificates import url_of
 from dws.web.server.eager import run_eagerly
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, READS, TEXT_HEADERS, Headers, HttpError
-from dws.web.server.server import listen
 from dws.web.server.trusted_proxies import says_https
 from dws.web.sites.application import Application
 from dws.web.sites.last_known.fallback import LastKnownFallback
+from dws.web.sites.reports import ReportRoutes
 from dws.web.sites.static.pipeline import Pipeline
 from dws.web.sites.static.routes import PageTarget
-from patterns.address import Address
 
 if TYPE_CHECKING:
-    from dws.web.tunnel.handler import TunnelHandler
+    from dws.web.tunnel import TunnelHandler
 
 _log = logging.getLogger("dws.http.gateway")
 
-_DASHBOARD_PORT: Final = "dashboard"
+DASHBOARD_PORT: Final = "dashboard"
 _FROM_CACHE: Final = "served from this gateway's cache"
 _BY_LOAD: Final = "redirected by the balancer's load estimates"
 _ROTATED: Final = "redirected: this gateway rotates among the nearest copies"
@@ -125,13 +118,6 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
         return (*(host_name(url.netloc) for url in self.https_urls), *self.sites)
 
 
-class Reports(Protocol):
-    """The handler of REPORTS. dws/web/gateway/ supplies it, because doctor is a layer above the sites."""
-
-    async def handle(self, path: str, request: Exchange, permission: Permission) -> None: ...
-    def stop(self) -> None: ...
-
-
 class _ChoiceSampler:
     """A sample of the gateway's own routing decisions, for the dashboard. The balancer sees few of them."""
 
@@ -180,7 +166,7 @@ class Gateway(Application):
         self._directory = link.calls.directory
         self._reporters = VisitReporters(link.calls)
         self._tunnels: TunnelHandler | None = None
-        self.reports: Reports | None = None
+        self._reports = ReportRoutes(link, settings, settings.sites)
         self._has_reported = False
 
         def make_pipeline(source: ClusterLink, permission: Permission) -> Pipeline:
@@ -259,8 +245,7 @@ class Gateway(Application):
 
     def ending(self) -> None:
         super().ending()
-        if self.reports is not None:
-            self.reports.stop()
+        self._reports.stop()
         # Open dashboard streams would delay the shutdown.
         self._monitoring.close()
 
@@ -285,7 +270,7 @@ class Gateway(Application):
         return headers
 
     async def handle_reserved(self, path: str, request: Exchange) -> bool:
-        is_public_port = request.connection.service.label != _DASHBOARD_PORT
+        is_public_port = request.connection.service.label != DASHBOARD_PORT
         if is_public_port and self._settings.dashboard and (path in MONITORING_PATHS or path.startswith(WHY)):
             return False
         if is_public_port and path in MONITORING_PATHS and self._serves_https(request):
@@ -302,8 +287,8 @@ class Gateway(Application):
         if path == TLS_ASK:
             await self._answer_tls_ask(request)
             return True
-        if path in REPORTS and self.reports is not None:
-            await self.reports.handle(path, request, self.permission)
+        if path in REPORTS:
+            await self._reports.handle(path, request, self.permission)
             return True
         if path == TUNNEL:
             await self._serve_tunnel(request)
@@ -314,7 +299,7 @@ class Gateway(Application):
         if self._tunnels is None:
             # Only a process that has served an administrator spends memory on the libraries and sockets.
             self.permission.check_admin(request)
-            from dws.web.tunnel.handler import TunnelHandler
+            from dws.web.tunnel import TunnelHandler
 
             self._tunnels = TunnelHandler(self.link, self.permission)
         await self._tunnels.handle(request)
@@ -402,41 +387,3 @@ class Gateway(Application):
 
     def failed(self) -> None:
         self._monitoring.redirects.failed()
-
-
-class GatewayProcess(Process[GatewaySettings]):
-    """The part of a gateway's process that serves sites. dws/web/gateway/ adds the other front ends."""
-
-    role = "gateway"
-    tables: ClassVar[dict[str, int]] = {"redirects": ROW_BYTES, **Process.tables}
-
-    def prepare(self, stack: ExitStack) -> None:
-        if self.settings.dashboard:
-            address = Address.parse(self.settings.dashboard)
-            listener = stack.enter_context(listen(address.host, address.port))
-            self.extra_listeners[_DASHBOARD_PORT] = listener
-            url = url_of(address.host, listener.getsockname()[1], is_https=False)
-            _log.info("the dashboard and the metrics are served only at %s/_dws/", url)
-
-    def on_listening(self, port: int) -> None:
-        _log.info("%s serves %s at %s/", self.settings.name, self.settings.balancer, self.url(port))
-        super().on_listening(port)
-
-    def urls(self, port: int) -> dict[str, str]:
-        return {self.role: self.public_url(port)}
-
-    def public_port(self, port: int) -> int:
-        return next((url.port or HTTPS_PORT for url in self.settings.https_urls), port)
-
-    def public_url(self, port: int) -> str:
-        """Return the URL at which visitors reach the gateway, without a trailing slash."""
-        settings = self.settings
-        if settings.public_urls:
-            return settings.public_urls[0].rstrip("/")
-        if settings.hostname and not is_local_name(settings.hostname):
-            return public_names(settings.hostname).urls(port, settings.https.is_https)[self.role]
-        return self.url(port)
-
-    def sites(self, link: ClusterLink, port: int, apis: Sequence[ApiFrontEnd]) -> Gateway:
-        stats = GatewayStats(*self.table("redirects"), self.main_pid)
-        return Gateway(link, self.settings, self.public_url(port), stats, apis)

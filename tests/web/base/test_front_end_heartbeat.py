@@ -7,25 +7,24 @@ import zmq
 
 from dws.protocol.messages import FRONT_END_TOPIC, decode_front_end_beat
 from dws.runtime.endpoints import BEATS_OFFSET
-from dws.web.base.heartbeat import Heartbeat
+from dws.web.base.health import Heartbeat
 from tests.balancer.test_front_ends import beat
 
 
-def test_heartbeats_reach_only_balancers_that_subscribe_to_their_topic(context, sockets):
-    old, new = (sockets(zmq.SUB, SUBSCRIBE=b"") for _ in range(2))
-    new.subscribe(FRONT_END_TOPIC)
-    ports = [each.bind_to_random_port("tcp://127.0.0.1") - BEATS_OFFSET for each in (old, new)]
+def test_heartbeats_reach_a_balancer_and_announce_a_stop(context, sockets):
+    balancer = sockets(zmq.SUB, SUBSCRIBE=b"")
+    balancer.subscribe(FRONT_END_TOPIC)
+    port = balancer.bind_to_random_port("tcp://127.0.0.1") - BEATS_OFFSET
 
     async def next_beat():
-        while not new.poll(0):
-            assert not old.poll(0)
+        while not balancer.poll(0):
             await asyncio.sleep(0.005)
-        return decode_front_end_beat(new.recv().removeprefix(FRONT_END_TOPIC))
+        return decode_front_end_beat(balancer.recv().removeprefix(FRONT_END_TOPIC))
 
     async def scenario():
         link = Mock(loop=asyncio.get_running_loop(), key=None, keyring=None, lookups=AsyncMock())
         link.calls.context = context
-        link.balancers.endpoints = [f"tcp://127.0.0.1:{port}" for port in ports]
+        link.balancers.endpoints = [f"tcp://127.0.0.1:{port}"]
         heartbeat = Heartbeat(link, beat())
         heartbeat.start()
         try:

@@ -25,7 +25,7 @@ from dws.runtime.endpoints import announced_endpoint, bind_in_a_row
 from dws.runtime.local_socket import PrivateDirectory
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 from dws.sdk.transport.thread_runner import Runner
-from dws.web.base.local_calls import LocalCalls
+from dws.web.base.link import LocalCalls
 from patterns.address import Address
 from patterns.zeromq.curve import dial_unencrypted
 from patterns.zeromq.sockets import Monitor
@@ -125,7 +125,7 @@ def test_gateway_follows_a_killed_server_to_its_new_socket(tmp_path, keys, has_k
 
 @pytest.mark.parametrize("is_asked", [False, True], ids=["first request", "after another request"])
 def test_upload_waits_for_the_offer_of_a_busy_server(keys, endpoint, monkeypatch, is_asked):
-    monkeypatch.setattr("dws.web.base.local_calls.OFFER_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("dws.web.base.link.OFFER_TIMEOUT_S", TIMEOUT_S)
 
     async def check():
         async with gateway(keys) as calls:
@@ -140,7 +140,7 @@ def test_upload_waits_for_the_offer_of_a_busy_server(keys, endpoint, monkeypatch
 
 
 def test_uploads_wait_for_a_silent_server_only_once_until_it_restarts(keys, monkeypatch):
-    monkeypatch.setattr("dws.web.base.local_calls.OFFER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("dws.web.base.link.OFFER_TIMEOUT_S", 0.05)
 
     async def waits(calls, incarnation):
         calls.directory.servers[1] = Mock(number=1, endpoint="tcp://127.0.0.1:1", incarnation=incarnation)

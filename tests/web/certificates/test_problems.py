@@ -4,8 +4,7 @@ import json
 
 import pytest
 
-from dws.web.certificates.issuance import Step
-from dws.web.certificates.problems import failure_of
+from dws.web.certificates.issuance import Step, failure_of
 
 
 def problem(kind, detail="text", **more):

@@ -14,7 +14,7 @@ from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.protocol.limits import MIB
 from dws.protocol.names import LOCKS
-from dws.web.console.api.routes import ROUTES
+from dws.web.console.application import ROUTES
 from tests.doctor.bulk_records import leave_record
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.commands import finish, spawn_dws

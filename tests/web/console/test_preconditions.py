@@ -20,9 +20,8 @@ from dws.sdk import password_calls
 from dws.tenancy.records import SitePassword, page_of
 from dws.web.console.api import removals
 from dws.web.console.api.call import Call
-from dws.web.console.api.routes import ROUTES, dispatch
-from dws.web.console.requests.authentication import KEYLESS
-from dws.web.console.requests.caller import Caller
+from dws.web.console.application import ROUTES, dispatch
+from dws.web.console.requests.caller import KEYLESS, Caller
 from dws.web.console.requests.seen import Fact, GuardedClient, Seen, file_fact, history_fact, key_fact
 from dws.web.server.headers import HttpError
 from tests.doctor.alerts.receivers import Webhook

@@ -9,9 +9,9 @@ from dws.cli.program import program
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.public_names import public_names
 from dws.runtime.memory_budget import budget_for
-from dws.web.gateway.bulk_rules import bulk_rules
+from dws.web.gateway.process import bulk_rules
 from dws.web.gateway.settings import CombinedSettings
-from dws.web.server.handover.opening import Opening
+from dws.web.server.handover import Opening
 
 
 def settings(**given):

@@ -14,13 +14,12 @@ from dws.protocol.limits import KIB, MIB
 from dws.routing.table import Backend
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
-from dws.web.proxy.dialer import Dialer
+from dws.web.proxy.connection import Dialer
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.proxies import Proxies
 from dws.web.proxy.translate import AppRoute
-from dws.web.server.connection import Connection
+from dws.web.server.connection import Connection, HttpService
 from dws.web.server.server import run_loop
-from dws.web.server.service import HttpService
 from dws.web.server.trusted_proxies import TrustedProxies
 from tests.web.proxy.test_relay import CHUNKED, OK, SWITCH, Upstream
 

@@ -24,8 +24,7 @@ from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
 from dws.web.proxy import host_link, upstream_set
 from dws.web.proxy import relay as relay_module
-from dws.web.proxy.connection import UpstreamError
-from dws.web.proxy.dialer import Dialer, NotConnected
+from dws.web.proxy.connection import Dialer, NotConnected, UpstreamError
 from dws.web.proxy.relay import Relay, probe
 from dws.web.proxy.request_head import Request
 from dws.web.server.budget import SharedBudget
@@ -695,7 +694,7 @@ async def test_tls_name_is_sent_and_verified(stage, tmp_path, monkeypatch):
     (pair := tmp_path / "pair.pem").write_text(leaf.pem + leaf.key_pem)
     (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(pair)
     context.sni_callback = lambda _, name, __: asked.append(name)
-    monkeypatch.setattr("dws.web.proxy.dialer._client_context", lambda _: client_context(ca_pem=root.pem))
+    monkeypatch.setattr("dws.web.proxy.connection._client_context", lambda _: client_context(ca_pem=root.pem))
     upstream = await stage.upstream().start(context)
     for name in ("", "other.internal"):
         with pytest.raises(NotConnected, match="--tls-name"):

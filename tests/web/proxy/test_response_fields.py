@@ -3,7 +3,7 @@
 import pytest
 
 from dws.web.base.content.conditional import private_headers
-from dws.web.proxy.response_fields import ResponseFields, _cached_layout
+from dws.web.proxy.connection import ResponseFields, _cached_layout
 from dws.web.server.headers import response_head
 
 

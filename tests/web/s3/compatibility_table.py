@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from dws.web.s3.operations.unsupported import UNSUPPORTED
+from dws.web.s3.parameter_checks import UNSUPPORTED
 from dws.web.s3.routing import OPERATIONS
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "s3.md"

@@ -3,7 +3,7 @@
 from botocore.loaders import Loader
 from botocore.model import ServiceModel
 
-from dws.web.s3.operations.unsupported import UNSUPPORTED
+from dws.web.s3.parameter_checks import UNSUPPORTED
 from dws.web.s3.routing import OPERATIONS
 from tests.web.s3.compatibility_table import PAGE, filled
 

@@ -10,8 +10,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from dws.protocol.limits import MIB
-from dws.web.s3.auth.form_policy import check_policy
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.forms import check_policy
 from tests.web.s3.visits import DATA, KEY, Visit, on_wire
 
 LATER = "2200-01-01T00:00:00Z"

@@ -15,10 +15,9 @@ import uvloop
 
 from dws.protocol.limits import KIB
 from dws.web.server.access_log import AccessLog
-from dws.web.server.connection import LINGER_S, Connection
+from dws.web.server.connection import LINGER_S, Connection, HttpService
 from dws.web.server.exchange import Exchange
 from dws.web.server.interfaces import IDLE_S
-from dws.web.server.service import HttpService
 from dws.web.server.tls import Tls
 from dws.web.server.writer import ClientGone
 from tests.web.sites.certificates import made
@@ -253,7 +252,7 @@ def test_a_client_that_has_closed_its_side_gets_its_answers(wire: Wire) -> None:
 
 def test_idle_connection_is_closed_sooner_in_a_crowd(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     assert wire.after(IDLE_S / 2) == ""
-    monkeypatch.setattr("dws.web.server.service.CROWDED_CONNECTIONS", 0)
+    monkeypatch.setattr("dws.web.server.connection.CROWDED_CONNECTIONS", 0)
     assert wire.after(0) == "$"
 
 
@@ -385,7 +384,7 @@ def test_bytes_after_a_tls_close_are_dropped(loop: asyncio.AbstractEventLoop, tm
 
 
 def test_the_date_is_current_between_ticks(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.web.server.service.time", lambda: 86_400.5)
+    monkeypatch.setattr("dws.web.server.connection.time", lambda: 86_400.5)
     wire.send(NOW)
     assert b"date: Fri, 02 Jan 1970 00:00:00 GMT" in wire.out
 

@@ -14,9 +14,8 @@ import uvloop
 
 from dws.protocol.limits import KIB, MIB
 from dws.web.server.certificates import Certificate
-from dws.web.server.connection import Connection
+from dws.web.server.connection import Connection, HttpService
 from dws.web.server.exchange import Exchange
-from dws.web.server.service import HttpService
 from dws.web.server.writer import TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES, ContentRange
 from tests.web.sites.certificates import made
 

@@ -387,7 +387,7 @@ def test_root_of_an_empty_cluster_shows_upload_instructions(site: Site) -> None:
     assert f"curl -L -T index.html http://127.0.0.1:{site.port}/index.html" in site.ask("/")[2]
     site.balancer.pages = {"/other": [1]}
     until(lambda: site.status("/") == 404, "it knows that there is one")
-    assert "1 page" in site.ask("/")[2]
+    assert "1 file" in site.ask("/")[2]
 
 
 @pytest.mark.parametrize("method", ["POST", "PATCH", "TRACE", "PROPFIND"])

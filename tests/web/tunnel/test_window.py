@@ -3,7 +3,7 @@
 import asyncio
 
 from dws.web.server.budget import Claim, SharedBudget
-from dws.web.tunnel.memory import WINDOW_BYTES, Window
+from dws.web.tunnel import WINDOW_BYTES, Window
 
 
 def test_full_window_waits_until_a_claim_shrinks():

@@ -1,5 +1,9 @@
-"""Token and CSRF checks for HTTP requests. Each check raises HttpError if the request is denied."""
+"""Token and CSRF checks for HTTP requests, and the responses to denied ones (RFC 6750).
 
+Each check raises HttpError if the request is denied."""
+
+import base64
+import shlex
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -7,20 +11,25 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.policy import Reason, check_confirmed, decide, decide_index
+from dws.access.policy import Denial, Reason, check_confirmed, decide, decide_index
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import upgrade_hint, visibility
 from dws.auth.keyring import Keyring
 from dws.primitives.printable import printable
-from dws.protocol.names import RESERVED_PREFIX
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import TOKEN_PREFIX, AccessKey
-from dws.web.base.auth import access, csrf
+from dws.protocol.names import RESERVED_PREFIX, is_below
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.records import TOKEN_PREFIX, AccessKey, BadToken
+from dws.web.base.auth import csrf
 from dws.web.base.content.reasons import refuse
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import TEXT_HEADERS, HttpError
 
 _KEYLESS: Final = Principal(FrontEnd.HTTP, is_keyless=True)
+
+_NAME_MAX_CHARS: Final = 200
+_TEXT_MAX_CHARS: Final = 2000
+#: Browsers do not support Bearer. They prompt for a user name and password, and the token is the password.
+_BASIC: Final = ("www-authenticate", 'Basic realm="dws", charset="UTF-8"')
 
 
 class Permission:
@@ -72,7 +81,7 @@ class Permission:
         import dws.auth.tokens  # loaded on first use, as in `verify`
 
         fields = authorization(request)
-        return any(dws.auth.tokens.is_of_cluster(access.extract_token(it), self._secrets()) for it in fields)
+        return any(dws.auth.tokens.is_of_cluster(extract_token(it), self._secrets()) for it in fields)
 
     def check_read(self, request: Exchange, names: Sequence[str], host: str = "", listed: str = "") -> None:
         """Require the right to look up the first name, which is a URL, and to read the pages that follow.
@@ -89,7 +98,7 @@ class Permission:
         if actions:
             sender = self._check(request, actions, writes=False)
             if listed and (denial := decide_index(sender, listed, config, host)):
-                raise access.refusal_for(denial, False, [listed], config.private)
+                raise refusal_for(denial, False, [listed], config.private)
 
     def check_granted(self, request: Exchange, route: str) -> None:
         """With keys, require a grant to read a route below /_dws/, even if that route is not private."""
@@ -98,7 +107,7 @@ class Permission:
             sender = self._sender_of(request, writes=False)
             sender = replace(sender, front_end=FrontEnd.CONSOLE)
             if denial := decide(sender, Action.READ, route, self.config()):
-                raise access.refusal_for(denial, False, [route], [RESERVED_PREFIX])
+                raise refusal_for(denial, False, [route], [RESERVED_PREFIX])
 
     def check_write(self, request: Exchange, name: str) -> AccessKey | None:
         """Require the right to write or delete, and refuse a cross-site request. Return any named key."""
@@ -111,7 +120,7 @@ class Permission:
         """Require a program with an admin access key. Return the key's owner."""
         sender = self.check_program(request)
         if denial := decide(sender, Action.ADMINISTER, "the cluster", self.config()):
-            raise access.refusal_for(denial, True, [RESERVED_PREFIX], ())
+            raise refusal_for(denial, True, [RESERVED_PREFIX], ())
         return sender
 
     def check_program(self, request: Exchange) -> Principal:
@@ -121,27 +130,27 @@ class Permission:
         if "origin" in request.headers:
             raise HttpError(403, "a web page may not manage the cluster")
         # A browser would add a cached Basic password by itself.
-        if not access.is_bearer(authorization(request)):
+        if not is_bearer(authorization(request)):
             text = "managing the cluster requires an admin access key, sent as Authorization: Bearer TOKEN"
             raise HttpError(401, text, (("www-authenticate", 'Bearer realm="dws"'),))
         return self._sender_of(request, writes=True)
 
     def check_origin(self, request: Exchange, host: str = "") -> None:
         """Reject a cross-site request, which could abuse a browser's network access or cached password."""
-        if self.has_keys and access.is_bearer(authorization(request)):
+        if self.has_keys and is_bearer(authorization(request)):
             # Browsers never add a Bearer token automatically, so the sender really has the token.
             return
         if reason := csrf.csrf_error(request.headers, self.own_hosts | {host} if host else self.own_hosts):
             raise HttpError(403, reason)
 
     def _sender_of(self, request: Exchange, *, writes: bool) -> Principal:
-        return access.principal_of(authorization(request), partial(self.verify, request=request), writes)
+        return principal_of(authorization(request), partial(self.verify, request=request), writes)
 
     def _check(self, request: Exchange, actions: dict[str, Action], *, writes: bool) -> Principal:
         config, sender = self.config(), self._sender_of(request, writes=writes) if self.has_keys else _KEYLESS
         for name, action in actions.items():
             if denial := decide(sender, action, name, config):
-                error = access.refusal_for(denial, writes, list(actions), config.private)
+                error = refusal_for(denial, writes, list(actions), config.private)
                 if denial.reason is Reason.NO_CREDENTIAL and not writes:
                     error.reason += upgrade_hint(config, name)
                 raise error
@@ -150,7 +159,7 @@ class Permission:
 
 def has_access_key(request: Exchange) -> bool:
     """Return True if the request claims to have a named access key."""
-    return any(access.extract_token(each).startswith(TOKEN_PREFIX) for each in authorization(request))
+    return any(extract_token(each).startswith(TOKEN_PREFIX) for each in authorization(request))
 
 
 def authorization(request: Exchange) -> list[str]:
@@ -164,3 +173,86 @@ def send_error(request: Exchange, error: HttpError) -> None:
     else:
         request.reason = error.reason
         request.response_bytes(error.status, [*error.headers], error.body)
+
+
+def principal_of(authorization: Sequence[str], verify: Callable[[str], Principal], writes: bool) -> Principal:
+    """Return the sender that Authorization headers prove, or raise HttpError. `verify` raises BadToken."""
+    if len(authorization) > 1:
+        raise _refused(400, "invalid_request", "the request has more than one Authorization header", writes)
+    token = extract_token(authorization[0]) if authorization else ""
+    try:
+        return verify(token) if token else Principal(FrontEnd.HTTP)
+    except BadToken as error:
+        raise _refused(401, "invalid_token", f"the token {error}", writes, reason=error.reason) from None
+
+
+def refusal_for(denial: Denial, writes: bool, names: Sequence[str], private: Sequence[str]) -> HttpError:
+    """Return the response to a denial. The denied names and the `private` setting determine its advice."""
+    if denial.reason is Reason.NO_CREDENTIAL:
+        return _token_required(writes, names, private)
+    text = printable(denial.text[:_TEXT_MAX_CHARS])
+    if denial.reason is Reason.UNKNOWN_RECORD:
+        return HttpError(503, text)
+    if denial.reason is Reason.NO_CLUSTER_KEYS:
+        return HttpError(403, text)
+    description = "the token does not grant access to this path"
+    return _refused(403, "insufficient_scope", description, writes, text, denial.logged)
+
+
+def is_bearer(authorization: Sequence[str]) -> bool:
+    """Return True for a Bearer token, which a browser never sends automatically, unlike Basic credentials."""
+    return len(authorization) == 1 and authorization[0][:7].lower() == "bearer "
+
+
+def extract_token(field: str) -> str:
+    """Return the Bearer token, or the Basic password (the user name if that is empty), or "" if absent."""
+    scheme, _, rest = field.strip().partition(" ")
+    if scheme.lower() == "bearer":
+        return rest.strip()
+    if scheme.lower() != "basic":
+        return ""
+    try:
+        name, _, password = base64.b64decode(rest.strip()).decode().partition(":")
+    except ValueError:
+        return ""
+    return password or name
+
+
+def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) -> HttpError:
+    """Return the 401 response for a request without a token. It has no error code (RFC 6750, 3.1)."""
+    if writes:
+        what, prefixes = "requires a token with write access", [name[: name.rfind("/") + 1] for name in names]
+    else:
+        what = "is private and requires a token"
+        prefixes = [prefix for prefix in private if any(is_below(name, prefix) for name in names)]
+    if prefixes:
+        flags = " ".join(
+            f"--{'write' if writes else 'read'} {shlex.quote(_printable(it))}" for it in prefixes
+        )
+        advice = f"run `dws token {flags} --for 30d` on a host that has the cluster's keys"
+    else:
+        # The page is in a private bucket. A top-level file gets a placeholder, as / would open all buckets.
+        prefix = f"/{top_folder(names[0])}/" if names[0].count("/") > 1 else "PREFIX"
+        advice = f"run `dws access-key create NAME --read {shlex.quote(_printable(prefix))}`"
+    text = (
+        f"{_printable(names[0])} {what}. Send it as Authorization: Bearer TOKEN, or as the password in a"
+        f" browser. To create one, {advice}"
+    )
+    reason = f"{names[0]} {what}, but the request has none"
+    return HttpError(401, text, _challenges('Bearer realm="dws"', writes), reason=reason)
+
+
+def _refused(
+    status: int, code: str, description: str, writes: bool, text: str = "", reason: str = ""
+) -> HttpError:
+    """Build a refusal with a Bearer error code. The description goes into a header: use no double quotes."""
+    bearer = f'Bearer realm="dws", error="{code}", error_description="{description}"'
+    return HttpError(status, text or description, _challenges(bearer, writes or status != 401), reason=reason)
+
+
+def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
+    return (("www-authenticate", bearer), *(() if writes else (_BASIC,)))
+
+
+def _printable(name: str) -> str:
+    return printable(name[:_NAME_MAX_CHARS])

@@ -1,31 +1,51 @@
 """The content of pages, from the nearest source: memory, the local disk store, or the best remote replica.
 
 Bodies are cached by digest, so an entry is never stale, and pages with the same content share it.
+
+A web server verifies the small pages of its own store whole, in a thread unless they are in the page cache.
+Other processes read such pages from the host's index and segment files, and never wait for the disk. The
+index is only a hint: the bytes must match the page's digest. After any problem, the process asks a web server
+instead, which can fail over, and gets a corrupt page repaired.
 """
 
-from contextlib import AbstractContextManager
+import logging
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from copy import copy
+from functools import partial
+from pathlib import Path
+from threading import Thread
 from time import monotonic
 from typing import Final, Self
+
+import lmdb
+from blake3 import blake3
 
 from dws.client.download import Page
 from dws.client.lookup import LocatedPage
 from dws.primitives.cache import Cache, Section
-from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB, MIB
+from dws.protocol.messages import Record
+from dws.protocol.names import format_version
+from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME
 from dws.sdk.inputs.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suffix, image_type, is_text
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
+from dws.stores.lmdb_snapshot import Unreadable, WatchedLmdb
+from dws.stores.pages.page_reader import PageReader
+from dws.stores.pages.page_tables import place_key
+from dws.stores.pages.segments import EXTENT_BYTES, SegmentReader, unpack_extent
 from dws.tenancy.history import folder_of
 from dws.web.base.content.conditional import is_utf8, with_charset
 from dws.web.base.content.encodings import DecodedHash, compress
-from dws.web.base.content.local_segments import LocalSegments
-from dws.web.base.content.local_store import LocalStore
-from dws.web.base.transfers.download import Download
-from dws.web.base.transfers.fair_threads import in_thread
-from dws.web.base.transfers.held_chunks import HeldChunks
-from dws.web.base.transfers.local_files import LocalCopy, LocalFiles
+from dws.web.base.transfers.download import Download, HeldChunks, LocalCopy, LocalFiles
+from dws.web.base.transfers.fair_threads import FairThreads, in_thread
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
+
+_log = logging.getLogger("dws.http.content")
+
+_CLOSE_EVERY_S: Final = 1.0
 
 #: Pages up to this size are cached whole. A web server stores them without a file of their own.
 PAGE_MAX: Final = 256 * KIB
@@ -37,6 +57,96 @@ _VERIFIED_MAX: Final = 256 * MIB
 _REPLICAS_AGE_S: Final = 60.0
 #: A page is popular if it is read again within this time.
 _POPULAR_S: Final = 0.1
+
+
+_THREADS: Final = 16
+
+
+class _Store:
+    """The open files of one web server."""
+
+    def __init__(self, data: Path) -> None:
+        self.data = data
+        self.segments = SegmentReader(data / SEGMENTS_NAME)
+        self._index = WatchedLmdb(lambda: data / STORE_NAME)
+        self._opening: Thread | None = None
+
+    def read(self, page: LocatedPage) -> bytes | None:
+        """Return a page's verified content if it is in memory. Raises OSError or Unreadable."""
+        if (body := self._read_at_place(page)) is None:
+            place = self._index.snapshot(b"places").get(place_key(page.name, page.version)) or b""
+            page.place = place[:EXTENT_BYTES]
+            body = self._read_at_place(page)
+        return body
+
+    def close(self) -> None:
+        self._index.close()
+        self.segments.close()
+
+    def _read_at_place(self, page: LocatedPage) -> bytes | None:
+        if len(page.place) < EXTENT_BYTES:
+            return None
+        segment, offset, _ = unpack_extent(page.place)
+        if not (self.segments.is_open(segment) or (self._opening and self._opening.is_alive())):
+            # Opening a file can wait for the disk.
+            self._opening = Thread(target=self._open, args=(segment,), name="dws-segment", daemon=True)
+            self._opening.start()
+        body = self.segments.read_cached(segment, offset, page.size)
+        return body if body is not None and blake3(body).digest() == page.digest else None
+
+    def _open(self, segment: int) -> None:
+        try:
+            self.segments.keep_open(segment)
+        except OSError as error:  # compaction has deleted the segment, or no descriptor is free
+            _log.debug("cannot open a segment of this host: %s", error)
+
+
+class LocalSegments:
+    """A reader of this host's small pages. Use it only on the event loop's thread.
+
+    `data_directory` takes the number of a web server, and returns None unless that server is on this host.
+    """
+
+    def __init__(self, data_directory: Callable[[int], Path | None]) -> None:
+        self._data_directory = data_directory
+        self._stores: dict[int, _Store] = {}
+        self._close_at = 0.0
+
+    def read(self, page: LocatedPage) -> bytes | None:
+        """Return a page's verified content, or None if a web server must be asked for it.
+
+        The server whose copy was read becomes the page's first holder, to which its visits are reported.
+        """
+        for server in page.holders if page.size <= INLINE_MAX_BYTES else ():
+            if (store := self._stores.get(server)) is None:
+                if (data := self._data_directory(server)) is None:
+                    continue
+                store = self._stores[server] = _Store(data)
+            try:
+                body = store.read(page)
+            except (OSError, Unreadable):
+                continue
+            if body is not None:
+                if server != page.holders[0]:
+                    page.holders = [server, *(it for it in page.holders if it != server)]
+                return body
+        return None
+
+    def tick(self, now: float) -> None:
+        """Close the files that were deleted, or whose server has stopped, so that they release their disk."""
+        if now < self._close_at:
+            return
+        self._close_at = now + _CLOSE_EVERY_S
+        for server, store in list(self._stores.items()):
+            if self._data_directory(server) == store.data:
+                with suppress(OSError):  # the disk has failed, which its server reports
+                    store.segments.close_deleted()
+            else:
+                self._stores.pop(server).close()
+
+    def close(self) -> None:
+        while self._stores:
+            self._stores.popitem()[1].close()
 
 
 class Bodies:
@@ -193,3 +303,65 @@ class Bodies:
             return (await self.load(page, ""))[0][:size_bytes]
         with await self.open(page, 0, min(page.size, size_bytes)) as download:
             return b"".join([piece async for piece in download.pieces(size_bytes)])
+
+
+class LocalStore:
+    """A checksum-verifying reader of the pages on this web server's disk. Event loop thread only.
+
+    It calls `damaged` with the name and version of each corrupt page that it finds.
+    """
+
+    def __init__(self, reader: PageReader, damaged: Callable[[str, int], None]) -> None:
+        self._reader = reader
+        self._damaged = damaged
+        self._threads = FairThreads(_THREADS, "dws-read")
+
+    def close(self) -> None:
+        self._threads.close()
+
+    def record(self, name: str, version: int) -> Record | None:
+        """Return the metadata of a page version, or None if it is not on this disk or cannot be read."""
+        try:
+            return self._reader.record(name, version)
+        except (OSError, lmdb.Error) as error:
+            _log.error("cannot read %r: %s", name[:200], error)
+            return None
+
+    async def body(self, record: Record) -> bytes | None:
+        """Return a whole page of up to GET_MAX_BYTES, or None if it is missing or corrupt on this disk."""
+        body = self._read(record, is_cached_only=True) if record.size <= CHUNK_BYTES else None
+        if body is None:
+            body = await self._threads.run(folder_of(record.name), self._read, record)
+        if body is None:
+            self._tell_damaged(record)
+        return body
+
+    def copy_of(self, record: Record) -> LocalCopy | None:
+        """Return what a download needs to send a large page from its files, or None if it is not here."""
+        try:
+            digests = self._reader.digest_list(record.name, record.version)
+        except lmdb.Error as error:
+            _log.error("cannot read %r: %s", record.name[:200], error)
+            return None
+        if digests is None:
+            return None
+        return LocalCopy(self._reader.path_of(record), digests, partial(self._tell_damaged, record))
+
+    def _read(self, record: Record, *, is_cached_only: bool = False) -> bytes | None:
+        """Read and verify a whole page synchronously. Return None, silently, if it is missing or corrupt."""
+        try:
+            if is_cached_only:
+                body = self._reader.read_cached(record.name, record.version, 0, record.size)
+            else:
+                body = self._reader.get(record.name, record.version)
+        except (OSError, lmdb.Error) as error:
+            _log.error("cannot read %r: %s", record.name[:200], error)
+            return None
+        is_right = body is not None and len(body) == record.size and blake3(body).digest() == record.digest
+        return body if is_right else None
+
+    def _tell_damaged(self, record: Record) -> None:
+        # A page that was deleted in the meantime is not corrupt.
+        if self.record(record.name, record.version) is not None:
+            _log.error("%s (version %s) is corrupt on this disk", record.name, format_version(record.version))
+            self._damaged(record.name, record.version)

@@ -20,7 +20,7 @@ from dws.protocol.messages import Record
 from dws.sdk.inputs.content_types import is_text
 from dws.sdk.inputs.guessed_types import page_type
 from dws.web.base.content.encodings import ENCODINGS, is_compressible
-from dws.web.server.headers import ANY_ORIGIN, NOSNIFF, TEXT_HEADERS, Headers
+from dws.web.server.headers import ANY_ORIGIN, NOSNIFF, TEXT_HEADERS, Headers, is_header
 from dws.web.server.request_fields import KnownFields, text_of
 
 #: Headers, besides If-None-Match, which show that the client already has a version of the page.
@@ -48,6 +48,11 @@ SANDBOX: Final = {"content-security-policy": "sandbox"}
 _EXPOSED: Final = ("access-control-expose-headers", "Accept-Ranges, Content-Length, Content-Range, ETag")
 #: A 304 omits these headers, which describe the body that the client already has.
 _NOT_IN_304: Final = frozenset({"content-type", "content-encoding", "content-language", "last-modified"})
+
+#: The response headers that S3 clients can store with an object.
+STORED_HEADERS: Final = (
+    "cache-control", "content-disposition", "content-encoding", "content-language", "expires",
+)  # fmt: skip
 
 
 class Representation(Struct, frozen=True):
@@ -363,3 +368,11 @@ def parse_http_date(field: str | None) -> datetime | None:
     except OverflowError:
         # The day, year or time zone has too many digits.
         return None
+
+
+def stored_headers(record: Record) -> dict[str, str]:
+    """Return the valid STORED_HEADERS in a page's user metadata, which may contain anything."""
+    pairs = record.extra.items()
+    return {
+        name: value for name, value in pairs if name in STORED_HEADERS and value and is_header(name, value)
+    }

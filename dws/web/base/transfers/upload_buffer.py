@@ -12,8 +12,7 @@ from dws.errors import TryAgain
 from dws.primitives.minimum_rate import MinimumRate
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.web.base.transfers.fair_threads import in_thread
-from dws.web.base.transfers.resources import FAST_S, REQUEST_BYTES, Transfers
-from dws.web.base.transfers.scratch import ScratchFile
+from dws.web.base.transfers.resources import FAST_S, REQUEST_BYTES, ScratchFile, Transfers
 from dws.web.server.bodies import BodyReader, LentSocket
 from dws.web.server.budget import Claim
 from patterns.pieces import Chunk

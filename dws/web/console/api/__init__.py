@@ -1,1 +1,1 @@
-"""The console's JSON API. `routes.py` lists it, and docs/reference/console-api.md documents it."""
+"""The console's JSON API. ../application.py lists it, and docs/reference/console-api.md documents it."""

@@ -1,12 +1,15 @@
 """What a handler of the API gets: one request, its caller, and the services of the console's process."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from msgspec import Struct
 
+from dws.deploy.deploy import ClientLink, Link, take
 from dws.deploy.site import Site
+from dws.deploy.store import Look
 from dws.doctor.background import Doctor
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.client import Client
@@ -14,21 +17,71 @@ from dws.web.base.auth.permission import Permission
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
 from dws.web.base.settings import ProcessSettings
-from dws.web.console.requests.authentication import Authenticator
-from dws.web.console.requests.caller import Caller
+from dws.web.base.transfers.fair_threads import FairThreads
+from dws.web.console.requests.caller import Authenticator, Caller, owner_of
 from dws.web.console.requests.responses import send_error
 from dws.web.console.requests.seen import Fact, GuardedClient, Seen, file_fact, history_fact
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
 from dws.web.console.services.links import Links
-from dws.web.console.services.site_runner import SiteRunner
+from dws.web.console.services.spool import DEPLOY_MAX_BYTES
 from dws.web.monitoring.routes import MonitoringRoutes
 from dws.web.server.bodies import BodyReader
+from dws.web.server.budget import SharedBudget
 from dws.web.server.exchange import Exchange
-from dws.web.sites.static.attribution import visitor_url
+from dws.web.server.headers import READS
+from dws.web.sites.static.routes import visitor_url
 from dws.web.sites.uploads import UploadHandler
 
+_DEPLOYS_MAX: Final = 4
+#: More than the deploys can occupy, so that a rollback never waits for one.
+_THREADS: Final = 2 * _DEPLOYS_MAX
+
 _Result = TypeVar("_Result")
+
+
+class _RequestedSite(Site):
+    """A site whose changes name the caller's access key, and are aborted if the caller disconnects."""
+
+    def __init__(self, call: "Call", prefix: str, on_notice: Callable[[str], None]) -> None:
+        client, key = call.services.sites.client, call.caller.principal.key
+        super().__init__(client, prefix, on_notice=on_notice)
+        self._blocking_client = client
+        self._by = "console"
+        self._key_name = key.name if key else None
+        # Unlike `request.is_awaited`, this flag may be read from another thread.
+        self._has_left = call.request.connection.left.is_set
+        self._seen = call.seen
+
+    def run(self, work: Callable[[Site], _Result]) -> _Result:
+        # The commit checks this again. Checking it first spares the user questions about a stale change.
+        if self._seen.values:
+            self._seen.check_site(f"{self.prefix}/", take(self._link(), Look()).state)
+        return work(self)
+
+    def _link(self, known: Mapping[bytes, bytes] | None = None) -> Link:
+        return ClientLink(
+            self._blocking_client, self.prefix, known, lambda: not self._has_left(), self._key_name,
+            partial(self._seen.check_site, f"{self.prefix}/"),
+        )  # fmt: skip
+
+
+class SiteRunner:
+    """The resources for running the blocking `dws.Site` API, whose steps `dws deploy` follows too."""
+
+    def __init__(self, client: Client) -> None:
+        busy = f"too many deploys are in progress at this console (limit: {_DEPLOYS_MAX}); retry later"
+        self.deploys = SharedBudget(_DEPLOYS_MAX, busy)
+        """Claim a share of this for work that may wait for a site's deploy lock."""
+        full = "the console has no room for the files of another deploy; retry later"
+        self.spool_space = SharedBudget(_DEPLOYS_MAX * DEPLOY_MAX_BYTES, full)
+        self.client = client
+        self.threads = FairThreads(_THREADS, "dws-site")
+
+    def close(self) -> None:
+        """Close the client, which makes running work fail, and wait for the threads."""
+        self.client.close()
+        self.threads.close()
 
 
 class Services:
@@ -84,13 +137,19 @@ class Call(Struct, frozen=True):
     async def on_site(self, prefix: str, work: Callable[[Site], _Result]) -> tuple[_Result, list[str]]:
         """Run blocking work on a site. Return its result, and any messages for the user.
 
-        The work changes the site only while its releases are as the caller has seen them.
+        The work changes the site only while its releases are as the caller has seen them. This does not
+        check the caller's grants.
         """
-        return await self.services.sites.run(self.request, self.caller, self.seen, prefix, work)
+        request, notices = self.request, list[str]()
+        if request.method not in READS:
+            # The console's own reads would crowd out the visits in the site's log.
+            request.site = f"{prefix.rstrip('/')}/"
+        site = _RequestedSite(self, prefix, notices.append)
+        return await self.in_thread(lambda: site.run(work)), notices
 
     async def in_thread(self, work: Callable[[], _Result]) -> _Result:
-        """Run blocking work on the files of a deploy."""
-        return await self.services.sites.in_thread(self.caller, work)
+        """Return the result of work that can take minutes, and so stays out of the pool for short jobs."""
+        return await self.services.sites.threads.run(owner_of(self.caller.principal), work)
 
 
 Document = dict[str, object]

@@ -23,8 +23,13 @@ from dws.protocol.releases import FRONT_PAGES, read_state, state_name
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.serving import check_no_inner_site
-from dws.web.console.api.sites import SiteChange, SiteRelease, live_among, release_document
+from dws.web.console.api.sites import (
+    SiteChange,
+    SiteRelease,
+    check_no_inner_site,
+    live_among,
+    release_document,
+)
 from dws.web.console.requests.caller import owner_of
 from dws.web.console.requests.seen import shown
 from dws.web.console.services.spool import (

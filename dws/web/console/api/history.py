@@ -1,36 +1,51 @@
-"""The API for versions, deleted files, and bringing a folder back to an earlier time."""
+"""The API for versions, deleted files, and bringing a folder back to an earlier time.
 
-from collections import Counter
+The catalog is ordered by name. A search for deleted files covers a limited part, and returns a cursor.
+"""
+
+from bisect import bisect
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from functools import reduce
-from itertools import islice
-from typing import Annotated, Final
+from heapq import nsmallest
+from itertools import groupby, islice, pairwise
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
 from dws.access.principal import Action
-from dws.bulk.periods import periods_ended
+from dws.bulk.claim import balancer_time
+from dws.bulk.periods import Period, log_period, periods_ended
 from dws.bulk.undo.calls import run_restore, run_undo
 from dws.bulk.undo.plan import UndoChange
 from dws.bulk.undo.survey import UndoReport
 from dws.errors import BadRequest, Conflict, Refused
-from dws.protocol.limits import TIME_MAX
-from dws.protocol.messages import PageVersion
+from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
+from dws.protocol.messages import PageVersion, Versions, View
 from dws.protocol.names import format_version, site_of
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.namespace import FILES, Kind, kind_of
+from dws.sdk.paging import versions_of
 from dws.tenancy.records.restrictions import Right
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.files import Accepting, FolderChange, file_document
-from dws.web.console.api.serving import why_unseen
+from dws.web.console.api.files import Accepting, Folder, FolderChange, file_document
+from dws.web.console.api.sites import why_unseen
 from dws.web.console.requests.parameters import Named, version_in
 from dws.web.console.requests.seen import file_fact, fingerprint, shown
+from dws.web.console.services.file_sources import PAGE_ENTRIES, folded
 
 UNDO_MAX_CHANGES: Final = 100_000
-_PAGE_ENTRIES: Final = 100
+_PAGE_VERSIONS: Final = 100
 _PREVIEWED_CHANGES: Final = 200
 _MOVES_MAX: Final = 3
 _MOVE_MAX_S: Final = 86_400
+
+_LISTINGS_MAX: Final = 10
+#: The audit log is read in these ranges of age, so that a flood of old entries cannot hide the recent ones.
+_AGES_S: Final = (-86_400, 3600, 86_400, 7 * 86_400, 30 * 86_400, TIME_MAX)
+_CONCURRENT_PERIODS_MAX: Final = 16
+
+_Time = Annotated[float, Meta(ge=0, le=TIME_MAX)]
 
 
 class _Versions(Named):
@@ -56,7 +71,7 @@ async def list_versions(call: Call, query: _Versions) -> Document:
     call.caller.check_file(query.name)
     after = query.name if query.cursor else ""
     listing = await call.client.version_listing(
-        query.name, after=after, after_version=version_in(query.cursor), limit=_PAGE_ENTRIES
+        query.name, after=after, after_version=version_in(query.cursor), limit=_PAGE_VERSIONS
     )
     # The name is only a prefix here, so other files, and other customers' files, may follow.
     versions = [it for it in listing.versions if it.name == query.name]
@@ -159,3 +174,103 @@ def _undo_document(result: UndoReport) -> Document:
 
 def _sites_in(changes: Iterable[UndoChange]) -> list[str]:
     return sorted({f"{site_of(it.name)}/" for it in changes if kind_of(it.name) is Kind.RELEASE})
+
+
+class _Deleted(Folder):
+    cursor: str = ""
+    contains: str = ""
+    since: _Time = 0.0
+    until: _Time = TIME_MAX
+
+
+class _Deletions(_Deleted):
+    """`after` is the name of the last file shown, if that was deleted at `until`."""
+
+    after: str = ""
+
+
+class _Action(Folder):
+    kind: Literal["rm", "mv"]
+    started_at: _Time | None = None
+
+
+async def list_deleted(call: Call, query: _Deleted) -> Document:
+    """Return the last version of each deleted file below a folder. A page may be empty but not the last."""
+    found, cursor = await _search(call, query, enough=PAGE_ENTRIES + 1)
+    if len(found) > PAGE_ENTRIES:
+        del found[PAGE_ENTRIES:]
+        cursor = found[-1].name
+    documents = list(map(version_document, found))
+    return {"folder": folder_document(call, query.path), "files": documents, "cursor": cursor}
+
+
+async def list_deletions(call: Call, query: _Deletions) -> Document:
+    """Return the newest actions that deleted files in one part of a folder. A search lists single files."""
+    found, cursor = await _search(call, query, enough=_LISTINGS_MAX * LIST_MAX_ENTRIES)
+    periods = await _outermost_periods(call, query.path, [it.revision.until for it in found])
+    actions: dict[tuple[float, str], list[tuple[PageVersion, Period | None]]] = defaultdict(list)
+    for page in found:
+        at = page.revision.until
+        end = bisect(periods, at, key=lambda it: it.start)
+        nearby = periods[max(0, end - _CONCURRENT_PERIODS_MAX) : end]
+        period = next((it for it in nearby if it.covers(page.name, at)), None)
+        key = (-at, page.name) if query.contains else (-(period.start if period else at), "")
+        if key > (-query.until, query.after):
+            actions[key].append((page, period))
+    documents = []
+    for key in nsmallest(PAGE_ENTRIES, actions):
+        page, period = actions[key][0]
+        at = page.revision.until
+        documents.append({
+            "at": -key[0], "started_at": period.start if period else at,
+            "ended_at": period.end if period else at, "is_move": bool(period and period.kind == "mv"),
+            "files": len(actions[key]), "first": version_document(page),
+            "size_bytes": sum(it.record.size for it, _ in actions[key] if it.record),
+        })  # fmt: skip
+    return {"folder": folder_document(call, query.path), "deletions": documents, "cursor": cursor}
+
+
+async def record_action(call: Call, body: _Action) -> Document:
+    """Return the time at which an action of several requests starts. Given that time, record its end."""
+    call.caller.check_folder(body.path, Action.DELETE)
+    if body.started_at is None:
+        return {"started_at": await balancer_time(call.client)}
+    await log_period(call.client, Period(body.kind, body.path, "", body.started_at), call.caller.author)
+    return {"started_at": body.started_at}
+
+
+async def _search(call: Call, query: _Deleted, enough: int) -> tuple[list[PageVersion], str | None]:
+    """Return the matching deleted files after the cursor, and the next cursor."""
+    call.caller.check_folder(query.path)
+    call.caller.check_history(query.path)
+    found: list[PageVersion] = []
+    request = Versions(query.path, View.ALL, LIST_MAX_ENTRIES, query.cursor, only_removed=True)
+    pager, text = versions_of(call.client, request, FILES), folded(query.contains)
+    for _ in range(_LISTINGS_MAX):
+        listing = await pager.next()
+        for name, versions in groupby(listing.versions, lambda it: it.name):
+            newest = next(versions)
+            is_match = query.since <= newest.revision.until <= query.until
+            is_match = is_match and text in folded(name.removeprefix(query.path))
+            if is_match and not newest.current and call.caller.may_see_version(name, newest.version):
+                found.append(newest)
+        pager.skip_to(pager.request.after)  # Only the newest version of each file is needed.
+        if not pager.more or len(found) >= enough:
+            break
+    return found, pager.request.after if pager.more else None
+
+
+async def _outermost_periods(call: Call, folder: str, times: list[float]) -> list[Period]:
+    """Return the periods that may cover deletions in a folder at some times, sorted by their start."""
+    if not times:
+        return []
+    now, oldest, found = await balancer_time(call.client), min(times), list[Period]()
+    for before, after in pairwise(now - age_s for age_s in _AGES_S):
+        if before > oldest:
+            found += [it async for it in periods_ended(call.client, max(after, oldest), before)]
+    periods: list[Period] = []
+    for period in sorted(found, key=lambda it: it.start):
+        is_related = folder.startswith(period.target) or period.target.startswith(folder)
+        if is_related and not (periods and periods[-1].covers(period.target, period.start)):
+            periods.append(period)
+    return periods

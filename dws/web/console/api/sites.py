@@ -1,21 +1,26 @@
-"""The API for sites: their domains, releases and traffic."""
+"""The API for sites: their domains, releases and traffic, and how visitors get their files."""
 
+import logging
 import time
+from collections.abc import Iterable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
+from dws.access.basic_auth import states_above
 from dws.access.principal import Action
-from dws.access.visibility import visibility
+from dws.access.visibility import published_at, visibility
 from dws.declared.tables import toml_value
 from dws.deploy.domains import url_on_domain
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.site import Activation, ReleaseInfo, Site
-from dws.errors import BadRequest
+from dws.errors import BadRequest, IntegrityError, NotFound, Refused
 from dws.primitives.plurals import counted
-from dws.protocol.names import SITE_DEPTH_MAX
-from dws.protocol.releases import PREVIEW
+from dws.protocol.names import SITE_DEPTH_MAX, folders_above, name_error, reservation_name, site_of
+from dws.protocol.releases import PREVIEW, read_state, state_name
 from dws.protocol.traffic import INTERVAL_S
+from dws.protocol.urls import is_rules_file
+from dws.sdk.async_client import AsyncClient
 from dws.sdk.publication import domain_hazards, files_published_by
 from dws.sdk.site_calls import SiteInfo, sites_in
 from dws.tenancy.certificates import (
@@ -24,8 +29,9 @@ from dws.tenancy.certificates import (
     certificate_document,
     certificate_infos,
 )
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ORDERS, orders_of
-from dws.tenancy.records import Domain, page_of, view_of
+from dws.tenancy.records import ROOT, Domain, page_of, view_of
 from dws.tenancy.records.domains import OFF, rule_view
 from dws.tenancy.records.restrictions import Right
 from dws.tenancy.records.views import selected
@@ -37,9 +43,12 @@ from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import Consenting, Parameters, SiteName
 from dws.web.console.requests.seen import Fact, live_fact, release_fact, settings_fact, shown
+from dws.web.console.services.file_sources import FileSource, ReleaseFiles
 
 _LISTED_CHANGES: Final = 500
 _PROBLEMS: Final = (CertificateState.FAILED, CertificateState.EXPIRING, CertificateState.EXPIRED)
+
+_log = logging.getLogger("dws.console")
 
 
 class SiteRelease(SiteName):
@@ -297,3 +306,75 @@ def _changes(caller: Caller, site: Site, number: int) -> Document:
         if len(changes) < _LISTED_CHANGES:
             changes.append({"path": path, "action": action, "size_bytes": (new or before[path]).size})
     return {"compared_with": base if is_base_kept else None, "counts": counts, "changes": changes}
+
+
+class ActiveRelease(NamedTuple):
+    site: str
+    number: int
+    fact: Fact
+
+    def is_read_by(self, source: FileSource) -> bool:
+        return isinstance(source, ReleaseFiles) and (source.site, source.release.number) == self[:2]
+
+
+async def active_release(client: AsyncClient, name: str) -> ActiveRelease | None:
+    """Return the innermost release that hides a stored file or folder from visitors."""
+    states = [it.record.name for it in await client.stat(states_above(name)) if it and it.live_copies]
+    for page in sorted(states, key=len, reverse=True):
+        try:
+            if (state := read_state(await client.get(page))).hides_pages and (live := state.current):
+                fact = release_fact(live.number, live.made_at, is_preview=False)
+                return ActiveRelease(f"{site_of(page)}/", live.number, fact)
+        except (IntegrityError, NotFound, Refused) as error:
+            # A damaged site must not keep anyone from their files.
+            _log.warning("cannot read %a: %s", page, error)
+    return None
+
+
+def is_deployed(config: ClusterConfig, name: str, active: ActiveRelease) -> bool:
+    """Return True if a name below an active release is a part of that site.
+
+    A site at `/` covers every bucket, but a bucket that has no visitors is still only storage.
+    """
+    is_storage = not (visibility(config, name).is_open or published_at(config, name))
+    return not (active.site == ROOT and name.count("/") > 1 and is_storage)
+
+
+async def why_unseen(call: Call, name: str) -> str:
+    """Return why the console shows a release in place of a stored file or folder, or "".
+
+    Unlike in the review of a change, this includes a site that has no visitors yet.
+    """
+    active = await active_release(call.client, name)
+    if not (active and is_deployed(call.caller.config, name, active)):
+        return ""
+    return (
+        f"visitors do not see what is stored as {name}, because {active.site} is a deployed site;"
+        f" to publish files there, open {active.site} in the console and upload them"
+    )
+
+
+async def check_no_inner_site(client: AsyncClient, site: str, names: Iterable[str]) -> None:
+    """Raise Refused if the release of a site within `site` would hide any of these names."""
+    states = {state for name in names for state in states_above(name) if site_of(state).startswith(site)}
+    for stored in filter(None, await client.stat(states)):
+        inner = f"{site_of(stored.record.name)}/"
+        if (active := await active_release(client, inner)) and active.site == inner:
+            raise Refused(f"{inner} is a separate site, which would hide these files; upload them there")
+
+
+async def has_releases(client: AsyncClient, folder: str) -> bool:
+    """Return True if a folder is a site with any release, even if that is only a preview."""
+    state = state_name(folder[:-1])
+    return not name_error(state) and any(await client.stat([state]))
+
+
+async def public_url(call: Call, name: str) -> str | None:
+    """Return the URL at which a name is served without a key, on its innermost domain if it has one."""
+    config = call.caller.config
+    named = (config.domains[host] for host in published_at(config, name) if not host.startswith("*."))
+    domains = sorted((it for it in named if name.startswith(it.prefix)), key=lambda it: -len(it.prefix))
+    if is_rules_file(name) or not (domains or visibility(config, name).is_open):
+        return None
+    app_markers = (it for it in map(reservation_name, folders_above(name)) if not name_error(it))
+    return None if any(await call.client.stat(app_markers)) else site_url(call, domains, quote(name))

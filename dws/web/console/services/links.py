@@ -32,8 +32,7 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import AccessKey, BadToken
 from dws.web.base.content.reasons import known_bucket
 from dws.web.base.link import ClusterLink
-from dws.web.console.requests.authentication import KEYLESS
-from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.caller import KEYLESS, Caller
 from dws.web.console.requests.parameters import query_of
 from dws.web.console.requests.seen import fingerprint
 from dws.web.server.exchange import Exchange

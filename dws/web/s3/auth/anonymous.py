@@ -25,7 +25,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.web.base.content.release_affinity import NEW_VISITOR
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_view import SiteView
-from dws.web.s3.auth.permissions import Permissions
+from dws.web.s3.auth.authentication import Permissions
 from dws.web.s3.wire.errors import S3Error
 
 #: Estimated memory of an entry's Python objects, and of each page that it has found.

@@ -44,10 +44,18 @@ from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.web.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.expiration import expiration_header
-from dws.web.s3.wire.metadata import Metadata
-from dws.web.s3.wire.names import BUCKETS, check_bucket, name_of
-from dws.web.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
+from dws.web.s3.wire.metadata import Metadata, expiration_header
+from dws.web.s3.wire.names import (
+    BUCKETS,
+    DELETE_MARKER,
+    LATEST,
+    VERSION_ID,
+    check_bucket,
+    format_id,
+    id_of,
+    name_of,
+    no_such_version,
+)
 
 #: How long a read is retried, so that it outlasts a restart of the balancer, and the pause in between.
 RETRY_S: Final = 10.0

@@ -30,12 +30,11 @@ from dws.tenancy.records import (
     check_bucket_size,
     stored_bucket,
 )
-from dws.web.s3.auth.permissions import enforce
-from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.responses import respond_xml
+from dws.web.s3.auth.authentication import enforce
+from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import Storage, no_such_bucket
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.expiration import rule_id
+from dws.web.s3.wire.metadata import rule_id
 from dws.web.s3.wire.periods import DAY_S
 from dws.web.s3.wire.settings import cors, lifecycle, lock
 from dws.web.s3.wire.xml import SETTINGS_MAX_BYTES, children, choice, fields, parse_document

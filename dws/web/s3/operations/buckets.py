@@ -16,13 +16,11 @@ from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import BY_ADMIN, BY_KEY, Bucket, LockSettings
 from dws.tenancy.records.restrictions import Right
 from dws.tenancy.validation import is_bucket
-from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.responses import OWNER, respond_xml
+from dws.web.s3.context.request import OWNER, S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.operations.acls import asks_for_public
 from dws.web.s3.operations.bucket_settings import change_settings, retry_conflicts
 from dws.web.s3.operations.tagging import replace_bucket_tags
-from dws.web.s3.operations.visibility import PUBLIC_READ, publish
+from dws.web.s3.operations.visibility import PUBLIC_READ, asks_for_public, publish
 from dws.web.s3.wire.arguments import parse_count, parse_token, token_after
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.names import BUCKETS, PARTS, UPLOADS, check_new_bucket

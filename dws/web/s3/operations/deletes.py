@@ -16,19 +16,19 @@ from dws.errors import Conflict, Locked, OverBound
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ANY, NULL_VERSION, Action, Step
 from dws.tenancy.records import ENABLED
-from dws.web.s3.context.locks import bypasses_governance, locked_error
-from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.responses import respond_xml
+from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
+from dws.web.s3.operations.locks import bypasses_governance, locked_error
 from dws.web.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.web.s3.wire.errors import S3Error, s3_error
-from dws.web.s3.wire.names import name_of, normalize_key
-from dws.web.s3.wire.version_ids import (
+from dws.web.s3.wire.names import (
     DELETE_MARKER,
     LATEST,
     VERSION_ID,
     format_id,
+    name_of,
     no_such_version,
+    normalize_key,
     parse_id,
 )
 from dws.web.s3.wire.xml import element, fields, malformed, parse

@@ -1,28 +1,48 @@
-"""S3 PutObject and PostObject. A successful upload is as durable as one made by `dws put`.
+"""S3 PutObject, PostObject and CopyObject. A successful write is as durable as one made by `dws put`.
 
+The web servers copy a large object, which the gateway reads only for a checksum.
 A body is read only after the request's headers and preconditions have been checked.
 """
 
+import asyncio
 import re
-from typing import Final
-from urllib.parse import quote, urlencode
+from base64 import b64encode
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote, unquote_to_bytes, urlencode
 
+from dws.access.principal import Action
+from dws.client.download import Replaced
+from dws.client.local_reads import unlocated
+from dws.errors import NotFound, SourceChanged
+from dws.protocol.limits import INLINE_MAX_BYTES
+from dws.protocol.messages import ANY, ObjectLock, Record, Span
 from dws.protocol.s3.checksums import ETAG
-from dws.web.s3.context.locks import sent_lock
-from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.responses import respond_xml
-from dws.web.s3.context.storage import Storage
-from dws.web.s3.operations.acls import check_upload_acl
-from dws.web.s3.wire.checksums import SDK_ALGORITHM, asked_checksum
+from dws.protocol.s3.part_layout import PART_CHECKSUMS, PART_SIZES
+from dws.web.s3.context.request import Result, S3Request, respond_when_done, respond_xml
+from dws.web.s3.context.storage import Storage, open_span
+from dws.web.s3.operations.locks import sent_lock
+from dws.web.s3.operations.visibility import check_upload_acl
+from dws.web.s3.wire.checksums import SDK_ALGORITHM, asked_checksum, checksum_xml, new_hash, typed_checksums
+from dws.web.s3.wire.conditions import check_source
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import Metadata, sent_metadata
-from dws.web.s3.wire.names import name_of
-from dws.web.s3.wire.tags import sent_tags
-from dws.web.s3.wire.xml import fields
+from dws.web.s3.wire.metadata import (
+    NOT_COPIED,
+    Metadata,
+    checksums_of,
+    copied_metadata,
+    etag_of,
+    sent_metadata,
+)
+from dws.web.s3.wire.names import LATEST, check_bucket, id_of, name_of, normalize_key, parse_id
+from dws.web.s3.wire.tags import sent_tags, stored_tags
+from dws.web.s3.wire.xml import fields, timestamp
 
 _URL: Final = re.compile(r"https?://[^\s/?#]+.*", re.IGNORECASE)
 #: Everything that may stay as it is in a URL. Other characters are percent-encoded.
 _URL_CHARACTERS: Final = "%/:?#[]@!$&'()*+,;="
+
+COPY_SOURCE: Final = "x-amz-copy-source"
+_RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
 
 
 async def put_object(storage: Storage, request: S3Request) -> None:
@@ -70,3 +90,137 @@ async def post_object(storage: Storage, request: S3Request) -> None:
         respond_xml(request, "PostResponse", result, headers=headers, status=201)
     else:
         request.respond(200 if status == "200" else 204, headers)
+
+
+class CopySource(NamedTuple):
+    """The version that a copy reads, and the response header with its id.
+
+    Attributes:
+        is_by_id: True if the request names a version in a bucket with versioning.
+    """
+
+    record: Record
+    headers: list[tuple[str, str]]
+    is_by_id: bool
+
+
+async def copy_object(storage: Storage, request: S3Request) -> None:
+    name, metadata = name_of(request.bucket, request.key), new_metadata(request)
+    keeps_metadata, keeps_tags = (_directive(request, each) == "COPY" for each in ("metadata", "tagging"))
+    # No object has annotations, so both directives have the same result.
+    _directive(request, "object-annotation", "EXCLUDE")
+    checksum_name = asked_checksum(request.headers)
+    source, headers, is_by_id = await source_of(storage, request)
+    if keeps_metadata:
+        is_changed = is_by_id or checksum_name or not keeps_tags or request.headers.keys() & NOT_COPIED
+        if source.name == name and not is_changed:
+            raise S3Error("InvalidRequest", "to copy an object onto itself, use metadata directive REPLACE")
+        metadata = copied_metadata(source, metadata)
+    metadata = metadata.with_tags(stored_tags(source) if keeps_tags else sent_tags(request.headers))
+    await storage.require_bucket(request.bucket, for_writing=True)
+    lock, condition = sent_lock(request), await storage.condition(request, name)
+
+    async def work() -> Result:
+        checksums = await checksums_for(storage, source, whole(source), checksum_name) or checksums_of(source)
+        kept = (PART_SIZES, PART_CHECKSUMS) if checksums == checksums_of(source) else (PART_SIZES,)
+        layout = {key: value for key, value in source.extra.items() if key in kept}
+        described = metadata.plus({ETAG: etag_of(source)} | checksums | layout)
+        content = whole(source) if is_by_id else await _content_of(storage, source)
+        result = await copy(storage, request, name, content, described, condition=condition, lock=lock)
+        return Result(result.elements + checksum_xml(typed_checksums(checksums)), result.headers)
+
+    await respond_when_done(request, "CopyObjectResult", work(), headers=headers)
+
+
+async def _content_of(storage: Storage, source: Record) -> Span | bytes:
+    """Return the bytes of a small object, whose copy can then share a commit, or else its byte range."""
+    if source.size > INLINE_MAX_BYTES:
+        return whole(source)
+    page = unlocated(source, list(storage.link.calls.directory.servers))
+    try:
+        content, _ = await storage.link.bodies.load(page, "")
+    except (NotFound, Replaced):
+        raise _source_changed() from None
+    return content
+
+
+def _directive(request: S3Request, subject: str, alternative: str = "REPLACE") -> str:
+    header = f"x-amz-{subject}-directive"
+    if (directive := request.headers.get(header, "COPY").upper()) not in ("COPY", alternative):
+        raise S3Error("InvalidArgument", f"{header} must be COPY or {alternative}")
+    return directive
+
+
+async def checksums_for(storage: Storage, source: Record, span: Span, checksum_name: str) -> dict[str, str]:
+    """Return the header `checksum_name` for a byte range of an object, or nothing if that name is ""."""
+    if not checksum_name:
+        return {}
+    stored = checksums_of(source).get(checksum_name, "")
+    if stored and "-" not in stored and span == whole(source):
+        return {checksum_name: stored}
+    computed = new_hash(checksum_name)
+    try:
+        async with open_span(storage.link, span) as download:
+            async for piece in download.pieces():
+                computed.update(piece)
+                await asyncio.sleep(0)
+    except Replaced:
+        raise _source_changed() from None
+    return {checksum_name: b64encode(computed.digest()).decode()}
+
+
+async def copy(
+    storage: Storage, request: S3Request, name: str, source: Span | bytes, metadata: Metadata, *,
+    condition: int = ANY, expires: int = 0, lock: ObjectLock | None = None,
+) -> Result:  # fmt: skip
+    """Copy a byte range of an object to the page `name`, and return the S3 response."""
+    try:
+        at, headers = await storage.put(
+            request, name, source, metadata, condition=condition, expires=expires, lock=lock
+        )
+    except SourceChanged:
+        raise _source_changed() from None
+    return Result(fields(ETag=f'"{metadata.pairs[ETAG]}"', LastModified=timestamp(at)), headers)
+
+
+def _source_changed() -> S3Error:
+    return S3Error("SlowDown", "the source object changed during the copy; retry the request")
+
+
+async def source_of(storage: Storage, request: S3Request) -> CopySource:
+    """Return the source of an S3 copy, after checking read access and preconditions."""
+    path, _, version_id = request.headers[COPY_SOURCE].partition("?versionId=")
+    try:
+        bucket, _, key = unquote_to_bytes(path.encode("latin-1")).decode().removeprefix("/").partition("/")
+    except UnicodeError:
+        raise S3Error("InvalidArgument", f"{COPY_SOURCE} is not valid UTF-8") from None
+    check_bucket(bucket)
+    key = normalize_key(key)
+    request.permissions.check(Action.READ, bucket, key)
+    settings, version = request.permissions.settings_of(bucket), parse_id(unquote(version_id))
+    try:
+        record, revision, former_id = await storage.require_object(settings, key, version)
+    except S3Error as error:
+        # The headers of a delete marker would seem to describe the destination.
+        code = "InvalidRequest" if error.code == "MethodNotAllowed" else error.code
+        raise S3Error(code, str(error)) from None
+    check_source(request.headers, record)
+    if revision is None:
+        return CopySource(record, [], False)
+    return CopySource(record, [(f"{COPY_SOURCE}-version-id", id_of(revision, former_id))], version != LATEST)
+
+
+def whole(record: Record) -> Span:
+    return Span(record.name, record.version, 0, record.size)
+
+
+def requested_span(request: S3Request, source: Record) -> Span:
+    field = request.headers.get(f"{COPY_SOURCE}-range")
+    if field is None:
+        return whole(source)
+    found = _RANGE.fullmatch(field)
+    if found is None or int(found[1]) > int(found[2]):
+        raise S3Error("InvalidArgument", f"{COPY_SOURCE}-range must have the form bytes=FIRST-LAST")
+    if int(found[2]) >= source.size:
+        raise S3Error("InvalidRange", f"the copy range exceeds the source object's {source.size:,} bytes")
+    return Span(source.name, source.version, int(found[1]), int(found[2]) + 1)

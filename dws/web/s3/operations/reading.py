@@ -26,22 +26,28 @@ from dws.tenancy.lifecycle import Candidate, age_start, expiry_of
 from dws.tenancy.records import Bucket, LifecycleRule
 from dws.web.base.content.bodies import PAGE_MAX
 from dws.web.base.content.conditional import SANDBOX, ConditionResult, content_range, http_date
-from dws.web.monitoring.usage_reports import VisitReporters
+from dws.web.monitoring.counters import VisitReporters
 from dws.web.s3.auth.anonymous import AnonymousReads
-from dws.web.s3.context.locks import lock_headers, withheld_lock_headers
-from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.responses import respond_xml
+from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage, listed_version, open_span
+from dws.web.s3.operations.locks import lock_headers, withheld_lock_headers
 from dws.web.s3.wire.arguments import limit_of, parse_part_number, parse_uint
 from dws.web.s3.wire.checksums import CHECKSUM_TYPE, checksum_xml
 from dws.web.s3.wire.conditions import evaluate_read
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.expiration import EXPIRATION, expiration_header
-from dws.web.s3.wire.metadata import OVERRIDES, checksums_of, etag_of, overrides_of, stored_metadata
-from dws.web.s3.wire.names import name_of
-from dws.web.s3.wire.storage_classes import class_of, restore_headers
+from dws.web.s3.wire.metadata import (
+    EXPIRATION,
+    OVERRIDES,
+    checksums_of,
+    class_of,
+    etag_of,
+    expiration_header,
+    overrides_of,
+    restore_headers,
+    stored_metadata,
+)
+from dws.web.s3.wire.names import LATEST, VERSION_ID, id_of, name_of
 from dws.web.s3.wire.tags import TAG_COUNT, stored_tags
-from dws.web.s3.wire.version_ids import LATEST, VERSION_ID, id_of
 from dws.web.s3.wire.xml import element, fields
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers

@@ -5,13 +5,13 @@ from msgspec.structs import replace
 from dws.access.indirect_deletes import decide_tags
 from dws.errors import Conflict, NotFound
 from dws.protocol.messages import Action, Step
-from dws.web.s3.auth.permissions import enforce
-from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.responses import respond_xml
+from dws.web.s3.auth.authentication import enforce
+from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.bucket_settings import read_settings, store_settings
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import stored_metadata
+from dws.web.s3.wire.names import LATEST, no_such_version
 from dws.web.s3.wire.tags import (
     BUCKET_TAGS_MAX,
     OBJECT_TAGS_MAX,
@@ -21,7 +21,6 @@ from dws.web.s3.wire.tags import (
     stored_tags,
     tag_set_xml,
 )
-from dws.web.s3.wire.version_ids import LATEST, no_such_version
 from dws.web.s3.wire.xml import SETTINGS_MAX_BYTES
 
 

@@ -5,9 +5,13 @@ have any entries, so only those that are safe as object headers are returned.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from math import ceil
 from typing import Final
+from urllib.parse import quote
 
+import msgspec
+from blake3 import blake3
 from msgspec import Struct
 
 from dws.protocol.extras import TAGS
@@ -17,10 +21,11 @@ from dws.protocol.names import is_content_type
 from dws.protocol.s3.checksums import CHECKSUM_NAMES, ETAG
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, bare_type
 from dws.sdk.inputs.guessed_types import DECLARED_TYPE, declaration, declaration_for_copy
-from dws.web.base.content.stored_headers import STORED_HEADERS
+from dws.tenancy.lifecycle import Candidate, expiry_of
+from dws.tenancy.records import LifecycleRule
+from dws.web.base.content.conditional import STORED_HEADERS, http_date
 from dws.web.s3.wire.checksums import typed_checksums
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.storage_classes import STORAGE_CLASS, sent_class
 from dws.web.s3.wire.tags import Tags, encoded
 from dws.web.server.headers import is_header
 from dws.web.server.request_fields import HeaderFields
@@ -28,6 +33,9 @@ from dws.web.server.request_fields import HeaderFields
 METADATA_MAX_BYTES: Final = 2_560
 """The size limit of an S3 object's metadata and tags. It is below dws's limit on metadata per page, because
 a multipart upload must also store the object key there."""
+#: A storage class is only a label: every object is stored alike, and can be read at once.
+STORAGE_CLASS: Final = "x-amz-storage-class"
+EXPIRATION: Final = "x-amz-expiration"
 
 _USER_PREFIX: Final = "x-amz-meta-"
 _REDIRECT: Final = "x-amz-website-redirect-location"
@@ -42,6 +50,13 @@ _FORM_TYPE: Final = "application/x-www-form-urlencoded"
 #: Some S3 clients send this content type by default, so it may mean either "binary" or "unknown".
 _BINARY_TYPE: Final = "binary/octet-stream"
 _TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
+
+
+_STANDARD: Final = "STANDARD"
+#: aws-cli skips the objects of these classes, unless it sees that they have been restored.
+_ARCHIVES: Final = ("GLACIER", "DEEP_ARCHIVE")
+#: Other S3 servers have classes of their own, so there is no fixed list.
+_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,32}")
 
 
 class Metadata(Struct, frozen=True):
@@ -134,3 +149,42 @@ def overrides_of(query: Mapping[str, str]) -> dict[str, str]:
 def _check_field(name: str, value: str) -> None:
     if not is_header(name, value):
         raise S3Error("InvalidArgument", f"the header {name[:80]!r} contains a character not allowed in HTTP")
+
+
+def sent_class(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the metadata that records a request's storage class. Raises S3Error."""
+    name = headers.get(STORAGE_CLASS) or _STANDARD
+    if not _NAME.fullmatch(name):
+        text = f"{STORAGE_CLASS} must have at most 32 letters, digits, '_' or '-', got {name[:40]!r}"
+        raise S3Error("InvalidStorageClass", text)
+    return {} if name == _STANDARD else {STORAGE_CLASS: name}
+
+
+def class_of(record: Record) -> str:
+    """Return the storage class of an object or a multipart upload. It needs no escaping in XML."""
+    name = record.extra.get(STORAGE_CLASS)
+    return name if name and _NAME.fullmatch(name) else _STANDARD
+
+
+def listed_class(record: Record) -> str:
+    """Return an object's class for a listing. There, aws-cli does not check whether it was restored."""
+    name = class_of(record)
+    return "GLACIER_IR" if name in _ARCHIVES else name
+
+
+def restore_headers(record: Record) -> dict[str, str]:
+    """Return the header that marks an object of an archive class as ready to be read."""
+    return {"x-amz-restore": 'ongoing-request="false"'} if class_of(record) in _ARCHIVES else {}
+
+
+def rule_id(rule: LifecycleRule, rules: Sequence[LifecycleRule]) -> str:
+    """Return the id of one of a bucket's `rules`. Clients edit rules by id, so a missing one is derived."""
+    return rule.id or blake3(msgspec.json.encode([rule, [it.id for it in rules]])).hexdigest(6)
+
+
+def expiration_header(rules: Sequence[LifecycleRule], current: Candidate, since: float) -> dict[str, str]:
+    """Return the header for a current version whose age counts from `since`, if a rule will remove it."""
+    if (expiry := expiry_of(rules, current, since)) is None:
+        return {}
+    date, quoted_id = http_date(ceil(expiry.at)), quote(rule_id(expiry.rule, rules))
+    return {EXPIRATION: f'expiry-date="{date}", rule-id="{quoted_id}"'}

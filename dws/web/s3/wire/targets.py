@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from dws.web.base.content.stored_headers import STORED_HEADERS
+from dws.web.base.content.conditional import STORED_HEADERS
 from dws.web.s3.wire.errors import S3Error
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import is_header

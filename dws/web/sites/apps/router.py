@@ -67,8 +67,7 @@ from dws.web.server.headers import TEXT_HEADERS, HttpError
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
 from dws.web.sites.apps.dispatcher import ANY_GROUP, Dispatcher
-from dws.web.sites.apps.upstream import AppConnection
-from dws.web.sites.apps.websocket_tunnel import Tunnel
+from dws.web.sites.apps.upstream import AppConnection, Tunnel
 from patterns.pool import FULL, LOST, Effect, Fail, Pool, Probe, Send
 
 _log = logging.getLogger("dws.http.apps")

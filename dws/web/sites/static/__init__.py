@@ -1,1 +1,1 @@
-"""Serving pages, and the caches that make it fast. Start with handler.py."""
+"""Serving files, and the caches that make it fast. Start with pipeline.py."""

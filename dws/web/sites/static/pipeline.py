@@ -65,7 +65,6 @@ from dws.web.server.request_fields import NO_FIELDS, host_of
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from dws.web.server.writer import ClientGone
 from dws.web.sites.apps.router import AppRouter
-from dws.web.sites.static.attribution import configured_site, site_of_host
 from dws.web.sites.static.resolver import Resolver
 from dws.web.sites.static.routes import (
     PageTarget,
@@ -73,7 +72,9 @@ from dws.web.sites.static.routes import (
     Route,
     RouteKey,
     Variant,
+    configured_site,
     route_bytes,
+    site_of_host,
     variant_bytes,
 )
 from dws.web.sites.static.variants import VariantSelector, is_in_future, response_headers

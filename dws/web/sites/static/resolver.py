@@ -57,8 +57,16 @@ from dws.web.proxy.header_rules import DomainHeaders, header_rules
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, NOSNIFF, Headers, response_head
 from dws.web.sites.apps.router import AppRouter
-from dws.web.sites.static.attribution import assign_site
-from dws.web.sites.static.routes import UNCACHEABLE, PageTarget, Reply, Route, RouteKey, Target, lookups_bytes
+from dws.web.sites.static.routes import (
+    UNCACHEABLE,
+    PageTarget,
+    Reply,
+    Route,
+    RouteKey,
+    Target,
+    assign_site,
+    lookups_bytes,
+)
 from dws.web.sites.static.site_reader import LiveRules, SiteReader
 
 _NO_FILE: Final = "no file matches this URL"

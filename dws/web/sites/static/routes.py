@@ -1,4 +1,7 @@
-"""The results of resolving a URL, which the request pipeline caches: routes, targets and variants."""
+"""The cached results of resolving a URL: routes, targets, variants, and the site that a request counts for.
+
+A site is named by its prefix with a trailing slash, such as `/shop/`. The empty string means no site.
+"""
 
 from collections.abc import Sequence
 from math import inf
@@ -7,12 +10,18 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.basic_auth import AuthFiles
+from dws.access.basic_auth import AuthFiles, states_above
 from dws.access.password_settings import Protection
+from dws.access.principal import deployable_sites
 from dws.access.site_rules import Rules
+from dws.access.visibility import hosts_by_prefix
 from dws.client.lookup import LocatedPage, Lookup
+from dws.protocol.names import site_of
 from dws.routing.guards import Guard, Token
 from dws.routing.matcher import Visit
+from dws.routing.table import RouteTable
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.validation import unicode_host
 from dws.web.base.content.conditional import ConditionResult, Representation
 from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor, is_previewing
 from dws.web.base.sites.site_view import ReleasedFile
@@ -191,3 +200,49 @@ def variant_bytes(variant: Variant) -> int:
 
 def _headers_bytes(headers: Headers) -> int:
     return sum([_FIELD_BYTES + len(name) + len(value) for name, value in headers]) if headers else 0
+
+
+def site_of_host(table: RouteTable) -> str:
+    """Return the site that a request's host name leads to."""
+    is_redirect = table.domain is not None and table.domain.redirect_to
+    return f"{table.root}/" if (table.root or table.host) and not is_redirect else ""
+
+
+def assign_site(table: RouteTable, path: str, route: Route) -> None:
+    """Set the site of a newly resolved route and of its page, so that no request has to work it out."""
+    page = route.target if type(route.target) is PageTarget else None
+    name, route.site = page.name if page else path, site_of_host(table)
+    if not (table.root or table.host or type(route.target) is AppRoute):
+        route.site = _released_site(name, route) or domain_site(name, table.config)
+    if page:
+        page.site = route.site
+
+
+def _released_site(name: str, route: Route) -> str:
+    """Return the innermost site with releases above a page. The route has looked up all their state pages."""
+    for state in states_above(name):
+        for lookup in route.lookups:
+            if state in lookup.pages:
+                return f"{site_of(state)}/"
+    return ""
+
+
+def domain_site(name: str, config: ClusterConfig) -> str:
+    """Return the longest prefix above a page that has a domain. It is no deeper than a released site."""
+    if prefixes := hosts_by_prefix(config):
+        for state in states_above(name):
+            if (prefix := f"{site_of(state)}/") in prefixes:
+                return prefix
+    return ""
+
+
+def configured_site(name: str, config: ClusterConfig) -> str:
+    """Return the site of a page without a lookup: a prefix with a domain, or else with a deploy grant."""
+    above = (f"{site_of(state)}/" for state in states_above(name))
+    return domain_site(name, config) or next(filter(deployable_sites(config).__contains__, above), "")
+
+
+def visitor_url(name: str, config: ClusterConfig) -> str:
+    """Return a file's address on its site's domain, such as `shop.example/a.html`, or "" without a domain."""
+    site = domain_site(name, config)
+    return f"{unicode_host(hosts_by_prefix(config)[site])}/{name.removeprefix(site)}" if site else ""

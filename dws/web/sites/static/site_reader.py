@@ -18,8 +18,7 @@ from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import Folder, hide_protected, list_folder
 from dws.web.base.sites.site_view import Found, SiteView
-from dws.web.sites.static.attribution import domain_site
-from dws.web.sites.static.routes import UNCACHEABLE, RouteKey, lookups_bytes
+from dws.web.sites.static.routes import UNCACHEABLE, RouteKey, domain_site, lookups_bytes
 
 _Result = TypeVar("_Result")
 _FILES_BYTES: Final = 600

@@ -33,9 +33,9 @@ from dws.web.base.content.conditional import (
     page_headers,
     private_headers,
     representation_of,
+    stored_headers,
 )
 from dws.web.base.content.encodings import cheapest_of, is_compressible
-from dws.web.base.content.stored_headers import stored_headers
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_view import Pages, ReleasedFile
 from dws.web.server.headers import Headers

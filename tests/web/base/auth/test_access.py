@@ -15,8 +15,7 @@ from dws.errors import ConfigError
 from dws.protocol.names import normalize_prefix
 from dws.protocol.urls import names_read_by, normalize_path
 from dws.tenancy.config import ClusterConfig
-from dws.web.base.auth.access import is_bearer
-from dws.web.base.auth.permission import Permission
+from dws.web.base.auth.permission import Permission, is_bearer
 from dws.web.server.headers import HttpError
 from dws.web.server.request_fields import HeaderFields
 

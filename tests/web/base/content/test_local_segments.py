@@ -13,8 +13,7 @@ from dws.primitives.cache import Cache
 from dws.stores.interface import Remember
 from dws.stores.pages import segments
 from dws.stores.pages.page_store import LmdbPageStore
-from dws.web.base.content.bodies import Bodies
-from dws.web.base.content.local_segments import LocalSegments
+from dws.web.base.content.bodies import Bodies, LocalSegments
 from tests.stores.pages.samples import (
     CLUSTER,
     EPOCH,

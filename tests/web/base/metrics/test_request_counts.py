@@ -2,7 +2,7 @@
 
 from dws.web.base.metrics.exposition import render, request_metrics
 from dws.web.base.metrics.request_counts import WORKER_BYTES, Labels, RequestCounts
-from dws.web.console.api.routes import ROUTES
+from dws.web.console.application import ROUTES
 from dws.web.s3.routing import OPERATIONS
 
 GET, MISSING = Labels("s3", "GetObject", 200), Labels("s3", "GetObject", 404)

@@ -19,7 +19,7 @@ from dws.stores.pages.block_checksums import BLOCK_BYTES, BlockChecksums, load_c
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_layout import fragment_name
 from dws.stores.pages.page_tables import record_key
-from dws.web.base.transfers import download, held_chunks, local_files
+from dws.web.base.transfers import download
 from dws.web.base.transfers.resources import Transfers
 from dws.web.server.budget import SharedBudget
 from tests.client.download_by_hand import LARGE, Library, spoilt
@@ -42,7 +42,7 @@ class Gateway:
         self.path = PageFiles(directory / "pages").path(record_key(self.page.name, self.page.version))
         self.directory = directory
         self.files, self.transfers = files, transfers
-        self.chunks = held_chunks.HeldChunks(transfers, self.fetcher)
+        self.chunks = download.HeldChunks(transfers, self.fetcher)
 
     def open(self, start=0, end=None, locate=None):
         end = self.page.size if end is None else end
@@ -71,13 +71,13 @@ async def rest_of(opened):
 
 @pytest.fixture
 def serving(tmp_path, monkeypatch):
-    monkeypatch.setattr(local_files, "_TIMEOUT_S", 120.0)
-    monkeypatch.setattr(local_files, "_CACHED_S", 0.0)
-    monkeypatch.setattr(held_chunks, "FAST_S", 0.0)
+    monkeypatch.setattr(download, "_TIMEOUT_S", 120.0)
+    monkeypatch.setattr(download, "_CACHED_S", 0.0)
+    monkeypatch.setattr(download, "FAST_S", 0.0)
 
     @contextmanager
     def serve(content):
-        files, transfers = local_files.LocalFiles({2: tmp_path}.get), Transfers(directory=tmp_path)
+        files, transfers = download.LocalFiles({2: tmp_path}.get), Transfers(directory=tmp_path)
         with closing(files), closing(transfers):
             yield Gateway(tmp_path, content, files, transfers)
         assert transfers.buffers.used == 0
@@ -263,7 +263,7 @@ def test_popular_page_needs_a_thread_only_when_it_is_cold(serving, monkeypatch):
             monkeypatch.setattr(page_cache, "cold_ranges", lambda _, *span: [span])  # as ZFS always reports
             assert await gateway.read() == PHOTO and len(jobs) > 1 and not gateway.fetched_chunks()
 
-    monkeypatch.setattr(local_files, "_OPEN_S", 120.0)
+    monkeypatch.setattr(download, "_OPEN_S", 120.0)
     asyncio.run(check())
 
 
@@ -278,7 +278,7 @@ def test_files_are_closed_soon_after_an_abandoned_download_without_a_garbage_col
                     await asyncio.sleep(0.01)
             assert not gateway.fetched_chunks()
 
-    monkeypatch.setattr(local_files, "_OPEN_S", 0.0)
+    monkeypatch.setattr(download, "_OPEN_S", 0.0)
     gc.disable()
     try:
         asyncio.run(check())
@@ -324,7 +324,7 @@ def test_stalled_disk_does_not_stall_the_download(serving, monkeypatch):
                 with gateway.path.open("r+b", buffering=0):
                     gateway.path.unlink()
 
-    monkeypatch.setattr(local_files, "_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(download, "_TIMEOUT_S", 0.05)
     asyncio.run(check())
 
 

@@ -4,7 +4,7 @@ import asyncio
 import tempfile
 from threading import Event
 
-from dws.web.base.transfers.scratch import Scratch, ScratchFile
+from dws.web.base.transfers.resources import Scratch, ScratchFile
 
 
 def test_file_that_is_still_being_written_at_a_shutdown_is_closed_afterwards(tmp_path, monkeypatch):

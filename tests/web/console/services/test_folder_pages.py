@@ -5,9 +5,8 @@ import asyncio
 import pytest
 
 from dws.errors import BadRequest, OverBound
-from dws.web.console.services import folder_pages
-from dws.web.console.services.file_sources import Entry
-from dws.web.console.services.folder_pages import Search, first_page, sorted_page
+from dws.web.console.services import file_sources
+from dws.web.console.services.file_sources import Entry, Search, first_page, sorted_page
 
 
 async def walk(entries, after=""):
@@ -33,7 +32,7 @@ def all_names(page_after):
     ],
 )
 def test_sorted_pages_have_folders_first_and_each_entry_once(monkeypatch, order, expected):
-    monkeypatch.setattr(folder_pages, "PAGE_ENTRIES", 2)
+    monkeypatch.setattr(file_sources, "PAGE_ENTRIES", 2)
     entries = [Entry("z/"), Entry("a9", 5, 2.1), Entry("A10", 5, 4), Entry("Äb", 5, 1), Entry("b", 0, 3)]
     assert all_names(lambda cursor: sorted_page(walk(entries), None, order, cursor)) == expected.split()
 
@@ -58,7 +57,7 @@ def test_sorting_refuses_too_many_entries_and_a_foreign_cursor():
     ],
 )
 def test_search_finds_each_name_once_across_pages(monkeypatch, text, expected):
-    monkeypatch.setattr(folder_pages, "SEARCHED_MAX_FILES", 1)
+    monkeypatch.setattr(file_sources, "SEARCHED_MAX_FILES", 1)
     files = [
         Entry(f"/shop/{it}") for it in ("Logos/a.png", "Logos/old-LOGO.png", "menu\u0308.pdf", "x/Straße")
     ]

@@ -8,7 +8,7 @@ import zipfile
 import pytest
 
 from dws.protocol.limits import MIB
-from dws.web.console.services.zip_stream import Member, safe_paths, zip_pieces
+from dws.web.console.services.downloads import Member, safe_paths, zip_pieces
 
 
 async def each(*items):

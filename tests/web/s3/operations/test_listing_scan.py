@@ -9,7 +9,7 @@ import pytest
 from dws.protocol.messages import List, Listing, Record
 from dws.sdk.paging import Pager
 from dws.sdk.transport.thread_runner import complete
-from dws.web.s3.operations.listing_scan import EXAMINED_MAX, ListingRange, scan
+from dws.web.s3.operations.listing import EXAMINED_MAX, ListingRange, scan
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.names import key_of, name_of, span_of
 

@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.web.server.handover.bulk_worker import peek_opening
-from dws.web.server.handover.opening import OPENING_MAX_BYTES, Opening, parse_opening
+from dws.web.server.handover import OPENING_MAX_BYTES, Opening, parse_opening, peek_opening
 from dws.web.server.server import run_loop
 from tests.support.waiting import WITHIN_S
 

@@ -19,8 +19,7 @@ from hyperframe.frame import (
 )
 
 from dws.protocol.limits import KIB, MIB
-from dws.web.server.connection import Connection
-from dws.web.server.service import HttpService
+from dws.web.server.connection import Connection, HttpService
 from tests.web.server.test_connection import App
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -13,12 +13,12 @@ SERVER = """
 import sys
 from pathlib import Path
 from dws.web.server.certificates import Certificate
-from dws.web.server.nghttp2 import api
+from dws.web.server import nghttp2
 from dws.web.server.server import listen, run_loop, serve_http
 
 case, pair = sys.argv[1], Certificate(*map(Path, sys.argv[2:]))
 if case == "no library":
-    api.FILE_NAME = "libmissing.so"
+    nghttp2.FILE_NAME = "libmissing.so"
 tls = {"context_for": lambda name: pair.load()[0]} if case == "by name" else {"certificate": pair}
 announce = lambda port: print(port, flush=True)
 run_loop(serve_http(None, listen("127.0.0.1", 0), announce, offers_http2=case != "off", **tls))

@@ -21,10 +21,9 @@ from dws.protocol.limits import KIB
 from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.headers import HttpError
-from dws.web.server.http2 import BURST_FRAMES, FRAMES_PER_S, KEEP_ALIVE_S
-from dws.web.server.http2_uploads import QUIET_S
+from dws.web.server.http2 import BURST_FRAMES, FRAMES_PER_S, KEEP_ALIVE_S, QUIET_S
 from dws.web.server.interfaces import IDLE_S
-from dws.web.server.nghttp2.session import STREAMS_MAX, ErrorCode
+from dws.web.server.nghttp2 import STREAMS_MAX, ErrorCode
 from dws.web.server.writer import STALLED_S
 from tests.web.server.http2.peer import DEFAULT_WINDOW_BYTES, FRAME_BYTES, VIDEO, Peer
 

@@ -28,7 +28,6 @@ from dws.protocol.messages import Fetch, Locate, Read, Stat, Visits
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.processes import AccessLogSettings
 from dws.sdk.transport import asyncio_rpc
-from dws.web.base.auth import password_checks
 from dws.web.base.content import bodies
 from dws.web.base.host_catalog import HostCatalog
 from dws.web.base.link import ClusterLink
@@ -37,9 +36,9 @@ from dws.web.base.sites.site_view import SiteView
 from dws.web.console.process import ConsoleFrontEnd
 from dws.web.console.settings import ConsoleSettings
 from dws.web.monitoring.counters import GatewayStats
+from dws.web.proxy import guard_checks
 from dws.web.s3.process import S3FrontEnd, S3GatewaySettings
-from dws.web.server.connection import Connection
-from dws.web.server.service import HttpService
+from dws.web.server.connection import Connection, HttpService
 from dws.web.sites.gateway import Gateway, GatewaySettings
 from tests.access.test_basic_auth import basic
 from tests.support.launcher.launch import Cluster, SupervisedCluster, launch
@@ -431,7 +430,7 @@ def test_gateways_with_and_without_a_cache_answer_identically(
 ) -> None:
     """Between the requests, the site is changed by uploads, removals and, with odd seeds, deploys."""
     # Without a cache, a repeated guess counts each time, and a fast host would reach the limit.
-    monkeypatch.setattr(password_checks, "GUESSES", parse_rate("1000/min"))
+    monkeypatch.setattr(guard_checks, "GUESSES", parse_rate("1000/min"))
     rng, site = random.Random(seed), f"/site{seed}"
     seen: dict[str, list[str]] = {"etag": [], "last-modified": [], "set-cookie": []}
     statuses: Counter[int] = Counter()

@@ -2,22 +2,54 @@
 
 The child starts with the first such connection, and dies with its parent. Both run the same application, so
 the parent serves any connection that the child cannot take.
+
+The host name in a connection's first bytes, a TLS ClientHello or an HTTP request head, only chooses the
+process. That process parses the same bytes again, strictly.
+
+A channel is a pair of Unix sockets that carries one port's accepted connections to the child. The kernel
+queues several hundred of them. The other direction carries the child's signs of life.
 """
 
 import asyncio
+import errno
 import logging
+import re
 import signal
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
+import msgspec
+
+from dws.protocol.addresses import host_name
+from dws.protocol.limits import KIB, MIB
 from dws.runtime.processes import Backoff, ChildProcess, RestartableChild
-from dws.web.server.handover.channel import Channel, Peer
-from dws.web.server.handover.opening import OPENING_MAX_BYTES, Opening, parse_opening
 
 _log = logging.getLogger("dws.http.workers")
+
+#: A host and a port.
+Peer = tuple[str, int]
+
+#: A queued connection counts as nearly 1 KiB. The kernel may grant less than this.
+_QUEUE_BYTES: Final = MIB
+_MESSAGE_MAX_BYTES: Final = KIB
+_ALIVE_EVERY_S: Final = 1.0
+
+#: A ClientHello with post-quantum keys has about 2 KiB, and clients send the Host header early.
+OPENING_MAX_BYTES: Final = 8 * KIB
+
+# The layout of a ClientHello is in RFC 8446, 4.1.2 and 5.1, and that of the server name in RFC 6066, 3.
+_HANDSHAKE_RECORD: Final = b"\x16"
+_SERVER_NAME: Final = b"\x00\x00"
+_VERSION_AND_RANDOM_BYTES: Final = 34
+#: These limits bound the CPU time for one ClientHello.
+_RECORDS_MAX: Final = 16
+_EXTENSIONS_MAX: Final = 64
+
+_REQUEST_LINE: Final = re.compile(rb"[A-Z]+ ([^ ?]+)(?:\?[^ ]*)? HTTP/1\.[01]\r?")
+_HOST_OR_END: Final = re.compile(rb"\n(?:host:(.*)|\r?)\n", re.IGNORECASE)
 
 _PEEK_TIMEOUT_S: Final = 5.0
 #: Each look parses from the start, so a client that sends single bytes must not get one look for each.
@@ -28,8 +60,127 @@ _PEEK: Final = socket.MSG_PEEK | socket.MSG_DONTWAIT
 SILENT_TICKS_MAX: Final = 60
 _EXIT_POLL_S: Final = 0.02
 
+
+class ChannelListener(socket.socket):
+    """The receiving end of a channel. To the HTTP server, it is the listener at `address`."""
+
+    def __init__(self, descriptor: int, address: Peer) -> None:
+        super().__init__(fileno=descriptor)
+        self.setblocking(False)
+        self._address = address
+
+    def getsockname(self) -> Peer:
+        return self._address
+
+    def accept(self) -> tuple[socket.socket, Peer]:
+        message, descriptors, _, _ = socket.recv_fds(self, _MESSAGE_MAX_BYTES, 1)
+        if not message:
+            raise BrokenPipeError(errno.EPIPE, "the channel for connections is closed")
+        if not descriptors:
+            raise OSError(errno.EMFILE, "too many open files")
+        client = socket.socket(fileno=descriptors[0])
+        client.set_inheritable(False)
+        return client, msgspec.json.decode(message, type=Peer)
+
+    def close(self) -> None:
+        if self.fileno() >= 0:
+            # The sender has a copy of this end, so closing alone would not refuse further connections.
+            self.shutdown(socket.SHUT_RD)
+        super().close()
+
+    async def report_alive(self) -> None:
+        """Send signs of life until the listener is closed."""
+        while self.fileno() >= 0:
+            with suppress(BlockingIOError):  # the earlier signs are still unread
+                self.send(b".")
+            await asyncio.sleep(_ALIVE_EVERY_S)
+
+
+class Channel:
+    """The sender's side. It keeps `listener` open, so queued connections survive the receiver's death."""
+
+    def __init__(self, address: Peer) -> None:
+        self._sender, receiver = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._sender.setblocking(False)
+        self._sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _QUEUE_BYTES)
+        self.listener = ChannelListener(receiver.detach(), address)
+
+    def send(self, client: socket.socket, peer: Peer) -> None:
+        """Queue a connection, and close it here. Raises OSError if the channel is full or closed."""
+        socket.send_fds(self._sender, [msgspec.json.encode(peer)], [client.fileno()])
+        client.close()
+
+    def take_back(self) -> Iterator[tuple[socket.socket, Peer]]:
+        """Yield the queued connections, as far as this process can open them."""
+        with suppress(OSError):
+            while True:
+                yield self.listener.accept()
+
+    def has_sign_of_life(self) -> bool:
+        """Return True if the receiver has reported since the last call."""
+        has_sign = False
+        with suppress(BlockingIOError):
+            while self._sender.recv(1):
+                has_sign = True
+        return has_sign
+
+    def close(self) -> None:
+        self.listener.close()
+        self._sender.close()
+
+
+class Opening(NamedTuple):
+    """The normalized host name and the path that a client asks for first. An unknown part is ""."""
+
+    host: str = ""
+    path: str = ""
+
+
 #: Returns True if a connection that opens in this way belongs to the bulk worker.
 BulkRule = Callable[[Opening], bool]
+
+
+def parse_opening(data: bytes) -> Opening | None:
+    """Return what a connection that starts with `data` asks for, or None if more bytes are needed."""
+    opening = _from_tls(data) if data.startswith(_HANDSHAKE_RECORD) else _from_http(data)
+    return Opening() if opening is None and len(data) >= OPENING_MAX_BYTES else opening
+
+
+def _from_http(data: bytes) -> Opening | None:
+    line, newline, _ = data.partition(b"\n")
+    if not newline:
+        return None if data[:1].isupper() else Opening()
+    if (request := _REQUEST_LINE.fullmatch(line)) is None:
+        return Opening()
+    if (header := _HOST_OR_END.search(data)) is None:
+        return None
+    return Opening(host_name((header[1] or b"").decode("latin-1")), request[1].decode("latin-1"))
+
+
+def _from_tls(data: bytes) -> Opening | None:
+    message, end = b"", 0
+    for _ in range(_RECORDS_MAX):
+        start = end + 5  # a record's type, version and length come first
+        if len(data) < (end := start + int.from_bytes(data[start - 2 : start])):
+            return None
+        message += data[start:end]
+        if len(message) >= 4 + int.from_bytes(message[1:4]):  # the message's type and length come first
+            return Opening(_server_name(message[4:]))
+    return Opening()
+
+
+def _server_name(hello: bytes) -> str:
+    at = _VERSION_AND_RANDOM_BYTES
+    for length_bytes in 1, 2, 1:  # the session, the ciphers and the compression methods
+        at += length_bytes + int.from_bytes(hello[at : at + length_bytes])
+    at += 2  # the length of all extensions
+    for _ in range(_EXTENSIONS_MAX):
+        end = at + 4 + int.from_bytes(hello[at + 2 : at + 4])  # an extension's type and length come first
+        if hello.startswith(_SERVER_NAME, at):
+            # The list has one name, after the list's length and the name's type and length.
+            return host_name(hello[at + 9 : end].decode("latin-1"))
+        at = end
+    return ""
 
 
 class BulkWorker:

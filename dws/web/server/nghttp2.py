@@ -2,10 +2,33 @@
 
 nghttp2 does the framing, HPACK, flow control and validation. This is the only module that calls it. An
 exception cannot pass through C, so the callbacks only record what happened, and run no handler's code.
+
+The C names are those of nghttp2.h without their prefix. All of them are in version 1.15 and later, and the
+number in the library's file name guarantees their binary interface.
 """
 
-from collections.abc import Sequence
-from ctypes import addressof, byref, c_char, c_uint32, c_void_p, create_string_buffer, string_at
+import ctypes
+import struct
+from collections.abc import Callable, Sequence
+from ctypes import (
+    POINTER,
+    PYFUNCTYPE,
+    Structure,
+    addressof,
+    byref,
+    c_char,
+    c_char_p,
+    c_int,
+    c_int32,
+    c_size_t,
+    c_ssize_t,
+    c_uint8,
+    c_uint32,
+    c_void_p,
+    create_string_buffer,
+    py_object,
+    string_at,
+)
 from enum import IntEnum
 from functools import cache
 from typing import Final
@@ -14,7 +37,20 @@ from weakref import finalize
 from msgspec import Struct
 
 from dws.protocol.limits import FIELD_OVERHEAD_BYTES, HEAD_MAX_BYTES, MIB
-from dws.web.server.nghttp2 import api
+
+FILE_NAME: Final = "libnghttp2.so.14"
+
+DATA, HEADERS, PING = 0, 1, 6
+FLAG_END_STREAM = FLAG_ACK = 1
+DATA_FLAG_EOF, DATA_FLAG_NO_COPY = 1, 4
+SETTINGS_MAX_CONCURRENT_STREAMS, SETTINGS_MAX_HEADER_LIST_SIZE = 3, 6
+ERR_TEMPORAL_CALLBACK_FAILURE: Final = -521
+FRAME_HEADER_BYTES: Final = 9
+
+#: nghttp2_nv: the addresses of a name and a value, their lengths, and flags that are all zero.
+NAME_VALUE: Final = struct.Struct("PPNNx0P")
+#: nghttp2_settings_entry: an identifier and a value.
+SETTINGS_ENTRY: Final = struct.Struct("iI")
 
 #: The streams that a client may have open at once. Browsers assume this number until they are told another.
 STREAMS_MAX: Final = 100
@@ -32,8 +68,85 @@ _RESPONSE_HEAD_MAX_BYTES: Final = 256 * MIB
 #: The size of a setting's value, with which its frame ends.
 _SETTING_BYTES: Final = 4
 
-_frame_at: Final = api.FrameHeader.from_address
-_serialized_header_at: Final = (c_char * api.FRAME_HEADER_BYTES).from_address
+
+class FrameHeader(Structure):
+    """nghttp2_frame_hd, with which every nghttp2_frame begins."""
+
+    _fields_ = (("length", c_size_t), ("stream_id", c_int32), ("type", c_uint8), ("flags", c_uint8))
+
+
+class DataProvider(Structure):
+    _fields_ = (("source", c_void_p), ("read_callback", c_void_p))
+
+
+_frame_at: Final = FrameHeader.from_address
+_serialized_header_at: Final = (c_char * FRAME_HEADER_BYTES).from_address
+
+
+def _callback(result: type, *arguments: type) -> Callable[[Callable[..., int]], c_void_p]:
+    """Return a decorator that turns a function into a C callback, which is valid while it is referenced.
+
+    Every callback also gets the session as its first argument, and the session's user data as its last.
+    """
+    prototype = PYFUNCTYPE(result, c_void_p, *arguments, py_object)
+    return lambda function: ctypes.cast(prototype(function), c_void_p)
+
+
+frame_callback: Final = _callback(c_int, c_void_p)
+# The library ends each name and value with a zero byte, and rejects fields that contain one.
+header_callback: Final = _callback(c_int, c_void_p, c_char_p, c_size_t, c_char_p, c_size_t, c_uint8)
+data_chunk_callback: Final = _callback(c_int, c_uint8, c_int32, c_void_p, c_size_t)
+stream_close_callback: Final = _callback(c_int, c_int32, c_uint32)
+send_callback: Final = _callback(c_ssize_t, c_void_p, c_size_t, c_int)
+send_data_callback: Final = _callback(c_int, c_void_p, c_void_p, c_size_t, c_void_p)
+read_callback: Final = _callback(c_ssize_t, c_int32, c_void_p, c_size_t, c_void_p, c_void_p)
+
+#: The result type and the argument types of each function.
+_FUNCTIONS: Final[dict[str, tuple[object, ...]]] = {
+    "strerror": (c_char_p, c_int),
+    "option_new": (c_int, POINTER(c_void_p)),
+    "option_set_no_auto_window_update": (None, c_void_p, c_int),
+    "option_set_max_send_header_block_length": (None, c_void_p, c_size_t),
+    "session_callbacks_new": (c_int, POINTER(c_void_p)),
+    "session_callbacks_set_on_begin_frame_callback": (None, c_void_p, c_void_p),
+    "session_callbacks_set_on_header_callback": (None, c_void_p, c_void_p),
+    "session_callbacks_set_on_invalid_header_callback": (None, c_void_p, c_void_p),
+    "session_callbacks_set_on_data_chunk_recv_callback": (None, c_void_p, c_void_p),
+    "session_callbacks_set_on_frame_recv_callback": (None, c_void_p, c_void_p),
+    "session_callbacks_set_on_stream_close_callback": (None, c_void_p, c_void_p),
+    "session_callbacks_set_send_callback": (None, c_void_p, c_void_p),
+    "session_callbacks_set_send_data_callback": (None, c_void_p, c_void_p),
+    "session_server_new2": (c_int, POINTER(c_void_p), c_void_p, py_object, c_void_p),
+    "session_del": (None, c_void_p),
+    "session_mem_recv": (c_ssize_t, c_void_p, c_char_p, c_size_t),
+    "session_send": (c_int, c_void_p),
+    "session_want_read": (c_int, c_void_p),
+    "session_consume_connection": (c_int, c_void_p, c_size_t),
+    "session_consume_stream": (c_int, c_void_p, c_int32, c_size_t),
+    "session_set_local_window_size": (c_int, c_void_p, c_uint8, c_int32, c_int32),
+    "session_get_remote_window_size": (c_int32, c_void_p),
+    "session_get_stream_remote_window_size": (c_int32, c_void_p, c_int32),
+    "session_get_last_proc_stream_id": (c_int32, c_void_p),
+    "session_terminate_session": (c_int, c_void_p, c_uint32),
+    "submit_settings": (c_int, c_void_p, c_uint8, c_char_p, c_size_t),
+    "submit_headers": (c_int32, c_void_p, c_uint8, c_int32, c_void_p, c_char_p, c_size_t, c_void_p),
+    "submit_data": (c_int, c_void_p, c_uint8, c_int32, POINTER(DataProvider)),
+    "submit_rst_stream": (c_int, c_void_p, c_uint8, c_int32, c_uint32),
+    "submit_ping": (c_int, c_void_p, c_uint8, c_char_p),
+    "submit_shutdown_notice": (c_int, c_void_p),
+    "submit_goaway": (c_int, c_void_p, c_uint8, c_int32, c_uint32, c_char_p, c_size_t),
+}
+
+
+@cache
+def load() -> ctypes.CDLL:
+    """Return the library with its functions declared. Raises OSError if it is not installed."""
+    # No function blocks, so releasing the interpreter lock, as CDLL does, would only cost time.
+    library = ctypes.PyDLL(FILE_NAME)
+    for name, (result, *arguments) in _FUNCTIONS.items():
+        function = getattr(library, f"nghttp2_{name}")
+        function.restype, function.argtypes = result, arguments
+    return library
 
 
 class ErrorCode(IntEnum):
@@ -88,7 +201,7 @@ class PackedFields:
         self._text = create_string_buffer(b"".join([name + value for name, value in fields]))
         address, entries = addressof(self._text), []
         for name, value in fields:
-            entries.append(api.NAME_VALUE.pack(address, address + len(name), len(name), len(value)))
+            entries.append(NAME_VALUE.pack(address, address + len(name), len(name), len(value)))
             address += len(name) + len(value)
         self.array = b"".join(entries)
 
@@ -111,15 +224,15 @@ class Session:
         self._last_stream_id = 0
         self._received_bytes = 0
         self._unsent: dict[int, memoryview] = {}
-        self._library = library = api.load()
+        self._library = library = load()
         self._handle = handle = c_void_p()
         callbacks, options = _callbacks_and_options()
         _check(library.nghttp2_session_server_new2(byref(handle), callbacks, self, options))
         # There is no close method, so no call can reach a session that was freed.
         finalize(self, library.nghttp2_session_del, handle).atexit = False
         settings = [
-            api.SETTINGS_ENTRY.pack(api.SETTINGS_MAX_CONCURRENT_STREAMS, STREAMS_MAX),
-            api.SETTINGS_ENTRY.pack(api.SETTINGS_MAX_HEADER_LIST_SIZE, HEAD_MAX_BYTES),
+            SETTINGS_ENTRY.pack(SETTINGS_MAX_CONCURRENT_STREAMS, STREAMS_MAX),
+            SETTINGS_ENTRY.pack(SETTINGS_MAX_HEADER_LIST_SIZE, HEAD_MAX_BYTES),
         ]
         _check(library.nghttp2_submit_settings(handle, 0, b"".join(settings), len(settings)))
         self.set_receive_window(0, _CONNECTION_WINDOW_BYTES)
@@ -153,13 +266,13 @@ class Session:
 
     def send_headers(self, stream_id: int, fields: Sequence[PackedFields], *, is_last: bool) -> None:
         array = b"".join([each.array for each in fields])
-        flags, count = api.FLAG_END_STREAM * is_last, len(array) // api.NAME_VALUE.size
+        flags, count = FLAG_END_STREAM * is_last, len(array) // NAME_VALUE.size
         _check(self._library.nghttp2_submit_headers(self._handle, flags, stream_id, None, array, count, None))
 
     def send_data(self, stream_id: int, data: bytes | memoryview, *, is_last: bool) -> None:
         """Serialize bytes of a response body, which must fit both of the client's windows."""
         self._unsent[stream_id] = memoryview(data)
-        flags = api.FLAG_END_STREAM * is_last
+        flags = FLAG_END_STREAM * is_last
         _check(self._library.nghttp2_submit_data(self._handle, flags, stream_id, _DATA_PROVIDER))
         self.serialize()
 
@@ -173,7 +286,7 @@ class Session:
         # client's queue. It therefore sends its usual limit, and only the bytes for the client are changed.
         self.serialize()
         start = len(self.output)
-        entry = api.SETTINGS_ENTRY.pack(api.SETTINGS_MAX_CONCURRENT_STREAMS, STREAMS_MAX)
+        entry = SETTINGS_ENTRY.pack(SETTINGS_MAX_CONCURRENT_STREAMS, STREAMS_MAX)
         _check(self._library.nghttp2_submit_settings(self._handle, 0, entry, 1))
         self.serialize()
         if frame := b"".join(self.output[start:]):
@@ -202,42 +315,42 @@ class Session:
 
 def _check(result: int) -> None:
     if result < 0:
-        raise SessionError(api.load().nghttp2_strerror(result).decode())
+        raise SessionError(load().nghttp2_strerror(result).decode())
 
 
 # -- called by nghttp2 -------------------------------------------------------------------------------
 
 
-@api.frame_callback
+@frame_callback
 def _on_begin_frame(_handle: int, address: int, session: Session) -> int:
     frame = _frame_at(address)
-    if frame.type == api.HEADERS:
+    if frame.type == HEADERS:
         # The previous head is counted here, because a rejected one never reaches `_on_frame`.
         session.control_frames += len(session._fields) // (2 * _FIELDS_PER_FRAME)
         session._fields, session._head_bytes = [], 0
-    session.control_frames += frame.type != api.DATA or not frame.length
+    session.control_frames += frame.type != DATA or not frame.length
     return 0
 
 
-@api.header_callback
+@header_callback
 def _on_header(
     _handle: int, _frame: int, name: bytes, name_bytes: int, value: bytes, value_bytes: int, _flags: int,
     session: Session,
 ) -> int:  # fmt: skip
     session._head_bytes = head_bytes = session._head_bytes + name_bytes + value_bytes + FIELD_OVERHEAD_BYTES
     if head_bytes > _HEAD_RESET_BYTES:
-        return api.ERR_TEMPORAL_CALLBACK_FAILURE
+        return ERR_TEMPORAL_CALLBACK_FAILURE
     session._fields += name, value.strip()
     return 0
 
 
-@api.header_callback
+@header_callback
 def _on_invalid_header(*_: object) -> int:
     # Some versions would otherwise drop the field, which might be a precondition.
-    return api.ERR_TEMPORAL_CALLBACK_FAILURE
+    return ERR_TEMPORAL_CALLBACK_FAILURE
 
 
-@api.data_chunk_callback
+@data_chunk_callback
 def _on_data_chunk(
     _handle: int, _flags: int, stream_id: int, address: int, size_bytes: int, session: Session
 ) -> int:
@@ -246,46 +359,46 @@ def _on_data_chunk(
     return 0
 
 
-@api.frame_callback
+@frame_callback
 def _on_frame(_handle: int, address: int, session: Session) -> int:
     frame = _frame_at(address)
     kind, stream_id, flags = frame.type, frame.stream_id, frame.flags
     # A second HEADERS frame on a stream has trailer fields, which are dropped.
-    if kind == api.HEADERS and stream_id > session._last_stream_id:
+    if kind == HEADERS and stream_id > session._last_stream_id:
         session._last_stream_id = stream_id
-        has_body = not flags & api.FLAG_END_STREAM
+        has_body = not flags & FLAG_END_STREAM
         session.events.append(RequestReceived(stream_id, session._fields, session._head_bytes, has_body))
-    elif kind in (api.DATA, api.HEADERS) and flags & api.FLAG_END_STREAM:
+    elif kind in (DATA, HEADERS) and flags & FLAG_END_STREAM:
         session.events.append(BodyEnded(stream_id))
-    elif kind == api.PING and flags & api.FLAG_ACK:
+    elif kind == PING and flags & FLAG_ACK:
         session.events.append(PingAnswered())
     return 0
 
 
-@api.stream_close_callback
+@stream_close_callback
 def _on_stream_close(_handle: int, stream_id: int, _code: int, session: Session) -> int:
     session._unsent.pop(stream_id, None)
     session.events.append(StreamClosed(stream_id))
     return 0
 
 
-@api.send_callback
+@send_callback
 def _send(_handle: int, address: int, size_bytes: int, _flags: int, session: Session) -> int:
     session.output.append(string_at(address, size_bytes))
     return size_bytes
 
 
-@api.read_callback
+@read_callback
 def _size_of_data_frame(
     _handle: int, stream_id: int, _buffer: int, max_bytes: int, flags: int, _source: int, session: Session
 ) -> int:
     left_bytes = len(session._unsent[stream_id])
     is_last = left_bytes <= max_bytes
-    c_uint32.from_address(flags).value = api.DATA_FLAG_NO_COPY | api.DATA_FLAG_EOF * is_last
+    c_uint32.from_address(flags).value = DATA_FLAG_NO_COPY | DATA_FLAG_EOF * is_last
     return left_bytes if is_last else max_bytes
 
 
-@api.send_data_callback
+@send_data_callback
 def _send_data(_handle: int, frame: int, header: int, size_bytes: int, _source: int, session: Session) -> int:
     stream_id = _frame_at(frame).stream_id
     data = session._unsent.pop(stream_id)
@@ -295,13 +408,13 @@ def _send_data(_handle: int, frame: int, header: int, size_bytes: int, _source: 
     return 0
 
 
-_DATA_PROVIDER: Final = byref(api.DataProvider(None, _size_of_data_frame))
+_DATA_PROVIDER: Final = byref(DataProvider(None, _size_of_data_frame))
 
 
 @cache
 def _callbacks_and_options() -> tuple[c_void_p, c_void_p]:
     """Return the library's objects that configure a session. All sessions share them."""
-    library, callbacks, options = api.load(), c_void_p(), c_void_p()
+    library, callbacks, options = load(), c_void_p(), c_void_p()
     _check(library.nghttp2_session_callbacks_new(byref(callbacks)))
     library.nghttp2_session_callbacks_set_on_begin_frame_callback(callbacks, _on_begin_frame)
     library.nghttp2_session_callbacks_set_on_header_callback(callbacks, _on_header)

@@ -1,17 +1,26 @@
-"""Conversion between the lock of an object version and S3's `x-amz-object-lock-*` headers."""
+"""S3 Object Lock: the `x-amz-object-lock-*` headers, and the operations on retention and legal holds.
+
+The balancer enforces locks, but allows a gateway everything that an admin may do. So these handlers check
+whether the access key is an admin key.
+"""
 
 import time
 from collections.abc import Mapping
 from typing import Final
 
 from dws.access.principal import Action
-from dws.protocol.messages import COMPLIANCE, ObjectLock
+from dws.errors import Locked, NotFound
+from dws.protocol.messages import COMPLIANCE, ObjectLock, Step
+from dws.protocol.messages import Action as StepAction
 from dws.tenancy.records.restrictions import Right
 from dws.tenancy.state_rules import lock_refusal
-from dws.web.s3.context.request import S3Request
+from dws.web.s3.context.request import S3Request, respond_xml
+from dws.web.s3.context.storage import Storage, StoredObject
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.names import no_such_version
 from dws.web.s3.wire.periods import format_time, parse_time
 from dws.web.s3.wire.settings.lock import MODES
+from dws.web.s3.wire.xml import children, choice, fields, parse_document, required
 
 HOLD_STATES: Final = {"ON": True, "OFF": False}
 
@@ -95,3 +104,58 @@ def locked_error(request: S3Request, reason: str) -> S3Error:
 
 def _asks_bypass(headers: Mapping[str, str]) -> bool:
     return headers.get(_BYPASS, "").lower() == "true"
+
+
+async def get_retention(storage: Storage, request: S3Request) -> None:
+    lock = (await _lockable(storage, request)).lock
+    if not lock.mode:
+        raise S3Error("NoSuchObjectLockConfiguration", "this version of the object has no retention period")
+    details = fields(Mode=lock.mode.upper(), RetainUntilDate=format_time(lock.retain_until))
+    respond_xml(request, "Retention", details)
+
+
+async def put_retention(storage: Storage, request: S3Request) -> None:
+    """Set a retention period. An empty document removes it."""
+    body = await request.body.whole()
+    document, lock = parse_document(body, "Retention", "ObjectLockRetention"), ObjectLock()
+    if children(document, "Mode", "RetainUntilDate"):
+        mode, until = choice(required(document, "Mode"), MODES), required(document, "RetainUntilDate")
+        lock = ObjectLock(mode, parse_retain_until(until.tag, until.text or ""))
+    await _change_lock(storage, request, await _lockable(storage, request), StepAction.RETAIN, lock)
+    request.respond(200)
+
+
+async def get_legal_hold(storage: Storage, request: S3Request) -> None:
+    lock = (await _lockable(storage, request)).lock
+    respond_xml(request, "LegalHold", fields(Status="ON" if lock.legal_hold else "OFF"))
+
+
+async def put_legal_hold(storage: Storage, request: S3Request) -> None:
+    document = parse_document(await request.body.whole(), "LegalHold", "ObjectLockLegalHold")
+    children(document, "Status")
+    is_on = choice(required(document, "Status"), HOLD_STATES)
+    found = await _lockable(storage, request)
+    if is_on != found.lock.legal_hold:
+        if not is_on:
+            request.permissions.check(Action.UNLOCK, request.bucket, request.key)
+        await _change_lock(storage, request, found, StepAction.HOLD, ObjectLock(legal_hold=is_on))
+    request.respond(200)
+
+
+async def _lockable(storage: Storage, request: S3Request) -> StoredObject:
+    await storage.require_bucket(request.bucket)
+    require_object_lock(request)
+    return await storage.require_object(request.settings, request.key, request.version)
+
+
+async def _change_lock(
+    storage: Storage, request: S3Request, found: StoredObject, action: StepAction, lock: ObjectLock
+) -> None:
+    check_lock(request, lock)
+    step = Step(action, found.record.name, found.record.version, lock=lock)
+    try:
+        await storage.revise(request, [step], bypass_governance=bypasses_governance(request))
+    except Locked as error:
+        raise locked_error(request, str(error)) from None
+    except NotFound:
+        raise no_such_version(request.key, step.version) from None

@@ -21,9 +21,9 @@ from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
+from dws.web.base.settings import ProcessSettings
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers, HttpError
-from dws.web.sites.gateway import GatewaySettings
 
 if TYPE_CHECKING:
     from dws.doctor.background import Doctor
@@ -38,9 +38,10 @@ _KEY_CHECK_EVERY_S: Final = 0.25
 class ReportRoutes:
     """The reports of one gateway process. Use it only on the event loop's thread."""
 
-    def __init__(self, link: ClusterLink, settings: GatewaySettings) -> None:
+    def __init__(self, link: ClusterLink, settings: ProcessSettings, sites: dict[str, str]) -> None:
         self._link = link
         self._settings = settings
+        self._sites = sites
         self._doctor: Doctor | None = None
         self._logs = LogReading(link, settings.keys)
 
@@ -64,7 +65,7 @@ class ReportRoutes:
         from dws.doctor.reports import Answer
 
         settings = self._settings
-        doctor = self._doctor = self._doctor or Doctor(self._link.balancer, settings.keys, settings.sites)
+        doctor = self._doctor = self._doctor or Doctor(self._link.balancer, settings.keys, self._sites)
         run: asyncio.Task[DoctorReport | HostListing]
         answer: Answer[DoctorReport | HostListing] = Answer(settings.name)
         with self._link.transfers.admit(request, path), request.response_stream(200, _HEADERS) as stream:

@@ -1,1 +1,0 @@
-"""Hands the connections for bulk work to another process, so that visitors do not wait behind them."""
