@@ -22,18 +22,15 @@ from loadgen.bench.long_tail import measure_long_tail
 from loadgen.bench.one_host import backups
 from loadgen.bench.one_host.bulk_changes import measure_bulk_changes
 from loadgen.bench.one_host.busy_host import measure_busy_host
-from loadgen.bench.one_host.cold_disk import measure_cold_jobs
-from loadgen.bench.one_host.cold_visitors import measure_cold_visitors
+from loadgen.bench.one_host.cold_disk import measure_cold_jobs, measure_cold_visitors
 from loadgen.bench.one_host.crowds import measure_crowds, measure_idle_memory
 from loadgen.bench.one_host.imports import measure_import
 from loadgen.bench.one_host.laptop import measure_laptop
 from loadgen.bench.one_host.many_files import MANY_FILES_STAGES
 from loadgen.bench.one_host.page_loads import measure_page_loads
 from loadgen.bench.one_host.proxies import measure_proxies
-from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine
-from loadgen.bench.stages import Stages, measure_round
-from loadgen.bench.three_hosts.idle import measure_idle_hosts
-from loadgen.bench.three_hosts.stage import measure_three_hosts
+from loadgen.bench.run import SMALL, Run, Say, Sizes, Stages, make_machine, measure_round
+from loadgen.bench.three_hosts.stage import measure_idle_hosts, measure_three_hosts
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 

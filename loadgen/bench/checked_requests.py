@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from botocore.parsers import ResponseParserError
 
 from dws.backup.stores.http_connection import HttpConnection
-from loadgen.bench.driving import DriverFailed
+from loadgen.bench.peers import DriverFailed
 
 #: The name that a TLS handshake asks for.
 SERVER_NAME: Final = "site.localhost"

@@ -4,14 +4,10 @@ from array import array
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple
 
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.peers import Asked, Wrk
+from loadgen.bench.peers import DriverFailed, find, output_of
 from loadgen.bench.run import Run
-from loadgen.bench.traffic import Traffic
-
-_T = TypeVar("_T")
 
 CONNECTIONS: Final = 32
 _TURN_S: Final = 1
@@ -59,23 +55,39 @@ function request()
   number = number + 1
   return text
 end
+function done(summary)
+  local errors = summary.errors
+  local failed = errors.status + errors.connect + errors.read + errors.write + errors.timeout
+  io.write(string.format("\\nRESULT %d %d %d\\n", summary.requests, summary.duration, failed))
+end
 """
 
 
+class Asked(NamedTuple):
+    """One run of wrk. `failed` counts statuses from 400, and connections that broke or timed out."""
+
+    requests: int
+    duration_us: int
+    failed: int
+
+
 class Sender:
-    """A sender of one traffic to one server. Each call continues where the previous one ended.
+    """A wrk with one thread that loads one server. Each call continues where the previous one ended.
 
     Args:
         key: The row that is measured. It also names the files that are written to `directory`.
+        columns: Each request joins the next text of each column, and every column starts again when it ends.
+            This lets wrk build distinct requests at little cost.
     """
 
-    def __init__(self, key: str, url: str, traffic: Traffic, directory: Path) -> None:
+    def __init__(self, key: str, url: str, columns: Sequence[Sequence[str]], directory: Path) -> None:
         self.key = key
         self._url = url
-        self._wrk = Wrk(directory)
+        self._wrk = find("wrk", "Debian package wrk"), "-t1", "--timeout=10s", f"-s{directory}/send.lua"
+        (directory / "send.lua").write_text(_SCRIPT, "utf-8")
         self._next_request = 0
-        self._prefixes = [str(directory / f"{key}-{number}") for number in range(len(traffic.columns))]
-        for prefix, column in zip(self._prefixes, traffic.columns, strict=True):
+        self._prefixes = [str(directory / f"{key}-{number}") for number in range(len(columns))]
+        for prefix, column in zip(self._prefixes, columns, strict=True):
             indexes = {text: index for index, text in enumerate(dict.fromkeys(column))}
             Path(f"{prefix}.texts").write_bytes("".join(f"{text}\0" for text in indexes).encode("latin-1"))
             Path(f"{prefix}.order").write_bytes(array("I", map(indexes.__getitem__, column)).tobytes())
@@ -84,7 +96,8 @@ class Sender:
         """Send requests for `seconds`, or if `count` is given, until at most that many are sent."""
         seconds = _BATCH_MAX_S if count else seconds
         arguments = (str(self._next_request), str(count), *self._prefixes)
-        result = self._wrk.run_script(self._url, _SCRIPT, seconds, connections, *arguments)
+        output = output_of([*self._wrk, f"-c{connections}", f"-d{seconds}s", self._url, "--", *arguments])
+        result = Asked(*map(int, output.rpartition("RESULT")[2].split()))
         if not result.requests:
             raise DriverFailed(f"{self._url} answered no request within {seconds} s")
         # Each connection had one more request in flight when the turn ended.
@@ -92,23 +105,13 @@ class Sender:
         return result
 
 
-def turn_count(run: Run) -> int:
-    """Return how many turns each side gets in a round: one for each second of `--seconds`."""
-    return max(1, round(run.seconds / _TURN_S))
-
-
-def in_turn(run: Run, sides: Sequence[_T], turn: int = 0) -> Sequence[_T]:
-    """Return the sides of a comparison in an order that is reversed with each round and each turn."""
-    return sides[:: -1 if (run.round + turn) % 2 else 1]
-
-
 def compare(run: Run, senders: Sequence[Sender]) -> None:
     """Measure each sender's row, and record its rate."""
     results: dict[str, list[Asked]] = defaultdict(list)
     with run.watched():
-        for turn in range(turn_count(run)):
-            for sender in in_turn(run, senders, turn):
+        for turn in run.turns:
+            for sender in run.in_turn(senders, turn):
                 results[sender.key].append(sender.send(CONNECTIONS))
     for key, turns in results.items():
         rate = sum(turn.requests for turn in turns) * 1e6 / sum(turn.duration_us for turn in turns)
-        run.note(key, rate, sum(turn.status + turn.failed for turn in turns))
+        run.note(key, rate, sum(turn.failed for turn in turns))

@@ -1,7 +1,7 @@
-"""The servers that are compared with, and the program that asks them all.
+"""The servers that are compared with.
 
 What lives here: nginx and SeaweedFS as child processes on free loopback ports with
-data of their own, and one run of wrk. What must not: our own cluster, and what is
+data of their own, and runs of commands. What must not: our own cluster, and what is
 compared with what (stages, table).
 """
 
@@ -18,12 +18,10 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final, Self
 
 from msgspec import Struct
 
-from loadgen.bench.driving import DriverFailed
 from patterns.zeromq import interrupts
 
 _START_S: Final = 30.0
@@ -53,51 +51,12 @@ http {{
 """
 
 
-_WRK_RESULT: Final = """\
-function done(summary)
-  local errors = summary.errors
-  io.write(string.format(
-    '\\nRESULT {"requests":%d,"duration_us":%d,"status":%d,"failed":%d}\\n',
-    summary.requests, summary.duration, errors.status,
-    errors.connect + errors.read + errors.write + errors.timeout))
-end
-"""
-
-
 class Missing(Exception):
     """A program that the comparison needs is not here, or did not start."""
 
 
-class Asked(Struct):
-    """One run of wrk. status: answers of 400 and above; failed: connections that broke or timed out."""
-
-    requests: int
-    duration_us: int
-    status: int
-    failed: int
-
-
-class Wrk:
-    """wrk with one thread."""
-
-    def __init__(self, directory: Path) -> None:
-        self._program = find("wrk", "Debian package wrk")
-        self._directory = directory
-
-    def run_script(self, url: str, source: str, seconds: float, connections: int, *arguments: str) -> Asked:
-        """Run wrk with a Lua script that builds the requests."""
-        script = self._directory / "send.lua"
-        script.write_text(source + _WRK_RESULT, "utf-8")
-        command = [
-            *(self._program, "-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "--timeout", "10s"),
-            *("-s", str(script), url, "--", *arguments),
-        ]
-        done = _run_to_its_end(command, seconds + 60)
-        for line in done.stdout.splitlines():
-            if line.startswith("RESULT "):
-                told: dict[str, Any] = json.loads(line.removeprefix("RESULT "))
-                return Asked(**told)
-        raise Missing(f"wrk gave no result for {url}: {(done.stderr or done.stdout).strip()[-300:]}")
+class DriverFailed(Exception):
+    """A measurement has no valid result. The message says why."""
 
 
 class Child:
@@ -114,9 +73,7 @@ class Child:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def _start(self) -> None:
@@ -150,8 +107,8 @@ class Child:
                 )
             )
 
-    def _await(self, ready: Callable[[], bool], log: Path, extra_s: float = 0.0) -> None:
-        until = time.monotonic() + _START_S + extra_s
+    def _await(self, ready: Callable[[], bool], log: Path) -> None:
+        until = time.monotonic() + _START_S
         while not ready():
             if any(process.poll() is not None for process in self._processes) or time.monotonic() > until:
                 last = log.read_text("utf-8", "replace").strip()[-300:]
@@ -206,9 +163,7 @@ class SeaweedFS(Child):
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
-        self._program = find(
-            "weed", "conda-forge package seaweedfs", Path(sys.executable).parent
-        )
+        self._program = find("weed", "conda-forge package seaweedfs", Path(sys.executable).parent)
         self.version = _version([self._program, "version"])
         self._directory = directory
         self.master = self._endpoint = ""
@@ -239,10 +194,10 @@ class SeaweedFS(Child):
             *(f"-size={size_bytes}", "-replication=001", f"-list={self._directory / 'written.txt'}"),
             "-writeOnly" if what == "write" else "-readOnly",
         ]
-        done = _run_to_its_end(command, _BENCHMARK_S)
-        found = parse_benchmark(done.stdout)
+        output = output_of(command)
+        found = parse_benchmark(output)
         if found is None:
-            raise Missing(f"weed benchmark gave no result: {(done.stderr or done.stdout).strip()[-300:]}")
+            raise Missing(f"weed benchmark gave no result: {output.strip()[-300:]}")
         return found
 
     def _add_volume_server(self, number: int) -> None:
@@ -321,32 +276,25 @@ def answers(url: str, status: int = 0) -> bool:
 
 def output_of(command: Sequence[str], environment: Mapping[str, str] | None = None) -> str:
     """Run a command and return its standard output. Raises Missing if the command fails."""
-    done = _run_to_its_end(command, _BENCHMARK_S, environment)
-    if done.returncode:
-        raise Missing(f"{Path(command[0]).name} failed: {(done.stderr or done.stdout).strip()[-300:]}")
-    return done.stdout
-
-
-def _run_to_its_end(
-    command: Sequence[str], within_s: float, environment: Mapping[str, str] | None = None
-) -> "subprocess.CompletedProcess[str]":
-    """Missing if it takes longer. Killed if we are interrupted: of a signal's own effect it would tell us."""
+    name, until = Path(command[0]).name, time.monotonic() + _BENCHMARK_S
+    # In its own session, the command does not get Ctrl-C, so an interruption is not taken for its failure.
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True,
         env=environment,
     ) as process:  # fmt: skip
-        until = time.monotonic() + within_s
         try:
-            while True:
+            while time.monotonic() < until:
                 try:
-                    out, err = process.communicate(timeout=_LOOK_EVERY_S)
-                    return subprocess.CompletedProcess(command, process.returncode, out, err)
+                    output, errors = process.communicate(timeout=_LOOK_EVERY_S)
                 except subprocess.TimeoutExpired:
                     interrupts.check()
-                if time.monotonic() > until:
-                    raise Missing(f"{Path(command[0]).name} did not finish within {within_s:g} s")
+                    continue
+                if process.returncode:
+                    raise Missing(f"{name} failed: {(errors or output).strip()[-300:]}")
+                return output
         finally:
             process.kill()
+    raise Missing(f"{name} did not finish within {_BENCHMARK_S:g} s")
 
 
 def _version(command: Sequence[str]) -> str:

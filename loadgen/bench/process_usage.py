@@ -11,7 +11,7 @@ from typing import Final
 
 import psutil
 
-from loadgen.bench.driving import DriverFailed
+from loadgen.bench.peers import DriverFailed
 
 #: The role and the id of each process. Several processes may have the same role.
 Nodes = Sequence[tuple[str, int]]

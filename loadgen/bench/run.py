@@ -1,22 +1,25 @@
 """A run of the bench: what every stage is given, and what they add to.
 
-What lives here: sizes, the directory, the result under way, and looking who else uses the machine while
-something is measured. What must not: the stages (stages), what it comes to (figures).
+A round consists of stages. Each stage starts its own servers with fresh data, and stops them before the next
+stage begins.
 """
 
 import os
 import platform
+import shutil
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import psutil
 from msgspec import Struct
 
+from dws.errors import DwsError
 from dws.protocol.limits import GIB, KIB, MIB
 from loadgen.bench.figures import BUSY_SHARE, Machine, Result, Series
+from loadgen.bench.peers import DriverFailed, Missing, find, output_of
 from loadgen.bench.quiet import Looks
 from loadgen.bench.text import figure_text
 from patterns.zeromq import interrupts
@@ -26,6 +29,7 @@ _QUIET_S: Final = 1.0
 _TOLD: Final = 3
 
 Say = Callable[[str], None]
+_T = TypeVar("_T")
 
 
 class Sizes(Struct, frozen=True, kw_only=True):
@@ -68,6 +72,8 @@ class Run:
         self.sizes = sizes
         self.say = say
         self.seconds = result.seconds
+        self.turns = range(max(1, round(result.seconds)))
+        """Each side of a comparison gets one turn for each second of `--seconds`."""
         self.warm_s = min(0.5, result.seconds / 4)
         self.round = 0
         self._series = {one.key: one for one in result.series}
@@ -78,6 +84,10 @@ class Run:
     def wants(self, *keys: str) -> bool:
         return not self.keys.isdisjoint(keys)
 
+    def in_turn(self, sides: Sequence[_T], turn: int = 0) -> Sequence[_T]:
+        """Return the sides of a comparison in an order that is reversed with each round and each turn."""
+        return sides[:: -1 if (self.round + turn) % 2 else 1]
+
     # -- measuring -----------------------------------------------------------------------------
 
     def note(self, key: str, value: float, bad: int = 0, problem: str = "") -> None:
@@ -87,6 +97,21 @@ class Run:
             series.bad += bad
             series.problem = series.problem or problem
             self.say(f"  {key:<24} {figure_text(value, series.unit)}")
+
+    def time_command(self, command: Sequence[str], environment: Mapping[str, str]) -> tuple[float, str]:
+        """Run a command, and return its duration in seconds and its standard output."""
+        os.sync()
+        with self.watched():
+            began = time.monotonic()
+            printed = output_of(command, environment)
+            return time.monotonic() - began, printed
+
+    def measure_command(self, command: Sequence[str], environment: Mapping[str, str]) -> tuple[float, float]:
+        """Run a command, and return its duration in seconds and its peak resident memory in MB."""
+        memory_file = self.directory / "memory"
+        gnu_time = [find("time", "Debian package time"), "--format=%M", f"--output={memory_file}"]
+        elapsed_s, _ = self.time_command([*gnu_time, *command], environment)
+        return elapsed_s, int(memory_file.read_text("ascii")) * KIB / 1e6
 
     def lacks(self, keys: Sequence[str], why: str) -> None:
         """These cannot be measured here. Named once in the result."""
@@ -164,3 +189,25 @@ def _processor() -> str:
         lines = []
     models = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
     return models[0] if models else platform.machine()
+
+
+#: Of each stage the keys, and what measures them in a directory.
+Stages = Sequence[tuple[Collection[str], Callable[[Run, Path], None]]]
+
+
+def measure_round(run: Run, stages: Stages) -> None:
+    """Every stage once; what is missing is named, and the others are measured."""
+    for keys, stage in stages:
+        wanted = [key for key in keys if key in run.keys]
+        if not wanted:
+            continue
+        place = run.directory / "stage"
+        place.mkdir()
+        try:
+            stage(run, place)
+        except (Missing, DwsError, DriverFailed) as error:
+            run.lacks(wanted, str(error))
+        finally:
+            shutil.rmtree(place, ignore_errors=True)
+            # Flush this stage's writes, so that they do not slow down the next stage.
+            os.sync()

@@ -11,9 +11,8 @@ from loadgen.bench.everyday.trial import Trial, trials
 from loadgen.bench.one_host.servers import DWS, DwsHost, MinIO, mc_alias, s3_environment, s5cmd_command
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.process_usage import ended_children_cpu_s
-from loadgen.bench.run import Run
+from loadgen.bench.run import Run, Stages
 from loadgen.bench.site_files import write_files
-from loadgen.bench.stages import Stages
 
 #: The command of dws and that of the peer. `{b}` is the bucket, and `{d}` the local directory.
 _COMMANDS: Final = {
@@ -33,7 +32,8 @@ _COMMANDS: Final = {
 def _run_commands(
     trial: Trial, server: DwsHost | MinIO, programs: Mapping[str, Sequence[str]], directory: Path
 ) -> None:
-    environment = s3_environment(server, directory) | {"MC_HOST_s3": mc_alias(server), "MC_UPDATE": "off"}
+    environment = s3_environment(server.bucket(), directory)
+    environment |= {"MC_HOST_s3": mc_alias(server), "MC_UPDATE": "off"}
     remote = {"TYPE": "s3", "PROVIDER": "Minio", "ENV_AUTH": "true", "ENDPOINT": server.s3_url}
     environment |= {f"RCLONE_CONFIG_S3_{name}": value for name, value in remote.items()}
     environment |= server.client_variables if isinstance(server, DwsHost) else {}
@@ -75,7 +75,7 @@ def _measure(side: str, run: Run, directory: Path) -> None:
         programs["rclone"] = find("rclone", "conda-forge package rclone"), "--quiet"
     data = directory / side
     with MinIO(run, data) if side == "minio" else DwsHost(run, data, is_private=True) as server:
-        programs["s5cmd"] = s5cmd_command(s5cmd, server)
+        programs["s5cmd"] = s5cmd_command(s5cmd, server.s3_url)
         for trial in trials(run, side, server.processes):
             _run_commands(trial, server, programs, directory)
 

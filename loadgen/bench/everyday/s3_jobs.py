@@ -14,8 +14,7 @@ from loadgen.bench.bucket import Bucket
 from loadgen.bench.checked_requests import send
 from loadgen.bench.everyday.trial import Trial, trials
 from loadgen.bench.one_host.servers import DwsHost, Garage, MinIO, Store
-from loadgen.bench.run import Run
-from loadgen.bench.stages import Stages
+from loadgen.bench.run import Run, Stages
 
 _SERVERS: Final[dict[str, Callable[[Run, Path], Store]]] = {
     "host": partial(DwsHost, is_private=True), "minio": MinIO, "garage": Garage,

@@ -9,7 +9,7 @@ from math import ceil
 from typing import Final
 
 from loadgen.bench.checked_requests import Request, Response, send
-from loadgen.bench.driving import DriverFailed
+from loadgen.bench.peers import DriverFailed
 from loadgen.bench.process_usage import Nodes, family_cpu_s
 from loadgen.bench.run import Run
 from patterns.zeromq import interrupts

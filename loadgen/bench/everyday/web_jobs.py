@@ -16,14 +16,12 @@ from websockets.sync.server import ServerConnection, serve
 
 from loadgen.bench import table
 from loadgen.bench.checked_requests import SERVER_NAME, get, send, tls_context
-from loadgen.bench.driving import DriverFailed
 from loadgen.bench.everyday.trial import Trial, trials
 from loadgen.bench.one_host.servers import LOOPBACK, Caddy, DwsHost
-from loadgen.bench.peers import Nginx, h2load
-from loadgen.bench.run import Run
+from loadgen.bench.peers import DriverFailed, Nginx, h2load
+from loadgen.bench.run import Run, Stages
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_files
-from loadgen.bench.stages import Stages
 from patterns.zeromq import interrupts
 
 _APP: Final = "app.localhost"

@@ -13,11 +13,8 @@ from urllib.parse import urlsplit
 import dws
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from loadgen.bench import bucket
-from loadgen.bench.comparison import in_turn
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.commands import measure_command
 from loadgen.bench.one_host.servers import DWS, DwsHost, MinIO, s3_environment
-from loadgen.bench.peers import find, output_of
+from loadgen.bench.peers import DriverFailed, find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import read_html, write_files, write_random
 from loadgen.drill.relay import Relay
@@ -59,7 +56,7 @@ class _Testbed:
         self._store = store
         self.store_url = store.s3_url
         self._run = run
-        self._environment = host.client_variables | s3_environment(store, directory)
+        self._environment = host.client_variables | s3_environment(store.bucket(), directory)
         self._environment["RESTIC_PASSWORD"] = secrets.token_hex()
         self._environment["DWS_BACKUP_KEY"] = self.output_of(*DWS, "backup-key").strip()
         store.bucket().ask("PUT", "")
@@ -76,7 +73,7 @@ class _Testbed:
 
     def measure(self, *command: str) -> _Cost:
         before = self._counters()
-        elapsed_s, memory_mb = measure_command(self._run, command, self._environment)
+        elapsed_s, memory_mb = self._run.measure_command(command, self._environment)
         requests, received, sent = (new - old for old, new in zip(before, self._counters(), strict=True))
         if not requests:
             raise DriverFailed("MinIO's metrics show no requests; the benchmark needs MinIO 2025 or later")
@@ -173,7 +170,7 @@ def measure_mixed_files(run: Run, directory: Path) -> None:
         testbed.output_of(*restic, "init")
         testbed.output_of(*DWS, "put", str(files), "--to", "/files")
         commands = [("backup", (*DWS, "backup", _TARGET)), ("restic", (*restic, "backup", str(files)))]
-        for side, command in in_turn(run, commands):
+        for side, command in run.in_turn(commands):
             run.note(f"{side}-mixed", testbed.measure(*command).elapsed_s)
 
 
@@ -192,7 +189,7 @@ def measure_distant_restore(run: Run, directory: Path) -> None:
         testbed.back_up()
         shutil.rmtree(files)
         command = (*restic, *_RESTIC_TUNING, "restore", "latest", "--target", str(files))
-        for side in in_turn(run, ["restore", "restic"]):
+        for side in run.in_turn(["restore", "restic"]):
             cost = testbed.measure(*command) if side == "restic" else testbed.restore("/files/")
             run.note(f"{side}-400k", cost.elapsed_s)
 

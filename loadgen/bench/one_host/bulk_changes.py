@@ -7,9 +7,8 @@ from typing import Final
 
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.commands import time_command
 from loadgen.bench.one_host.servers import DWS, DwsHost, private_environment
+from loadgen.bench.peers import DriverFailed
 from loadgen.bench.run import Run
 from patterns.zeromq import interrupts
 
@@ -48,7 +47,7 @@ def measure_bulk_changes(run: Run, directory: Path) -> None:
             ("mv", (_SOURCE, _TARGET), _TARGET),
         )
         for command, arguments, folder in changes:
-            elapsed_s, _ = time_command(run, (*DWS, command, *arguments), environment)
+            elapsed_s, _ = run.time_command((*DWS, command, *arguments), environment)
             if _digests(host, folder) != (files if folder else {}):
                 raise DriverFailed(f"after dws {command}, the bucket does not have the expected files")
             run.note(f"bulk-{command}", elapsed_s)

@@ -13,9 +13,8 @@ from typing import Final
 from dws.protocol.limits import KIB
 from loadgen.bench import bucket
 from loadgen.bench.checked_requests import get, p99_ms, send
-from loadgen.bench.one_host.people import PHOTO_BYTES
-from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
-from loadgen.bench.one_host.side_by_side import side_by_side
+from loadgen.bench.one_host.crowds import PHOTO_BYTES
+from loadgen.bench.one_host.servers import s3_environment, s5cmd_command, side_by_side
 from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
@@ -41,8 +40,8 @@ def measure_busy_host(run: Run, directory: Path) -> None:
         for name, arguments in jobs.items():
             for side in sides:
                 # A real client would run on another machine, and take no CPU time from the servers.
-                command = ["nice", *s5cmd_command(s5cmd, side.store), *arguments]
-                job = partial(output_of, command, s3_environment(side.store, directory))
+                command = ["nice", *s5cmd_command(s5cmd, side.store.s3_url), *arguments]
+                job = partial(output_of, command, s3_environment(side.store.bucket(), directory))
                 downloads.mkdir()
                 os.sync()
                 with run.watched():

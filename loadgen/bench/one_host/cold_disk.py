@@ -1,21 +1,30 @@
-"""Uploads to a slow disk, and reads of files that are not in memory: dws, and Caddy plus MinIO."""
+"""Work on a slow disk: uploads and uncached reads beside Caddy plus MinIO, and a host's response times."""
 
 import os
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
+from dws.protocol.config import Config
 from dws.protocol.limits import KIB, MIB
 from loadgen.bench import bucket
-from loadgen.bench.checked_requests import get, time_requests
-from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
-from loadgen.bench.one_host.side_by_side import Side, side_by_side
+from loadgen.bench.checked_requests import Request, get, p99_ms, send, time_requests
+from loadgen.bench.one_host.servers import (
+    DWS,
+    DwsHost,
+    Side,
+    private_environment,
+    s3_environment,
+    s5cmd_command,
+    side_by_side,
+)
 from loadgen.bench.one_host.slow_disk import slow_disk
-from loadgen.bench.peers import find, output_of
+from loadgen.bench.peers import DriverFailed, find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
 
@@ -29,6 +38,12 @@ _SMALL_DIVISOR: Final = 15
 
 #: A job returns its duration in seconds.
 _Job = Callable[[Side], float]
+
+_VISITOR_CONNECTIONS: Final = 20
+_VISIT_EVERY_S: Final = 0.01
+_WARM_UP_SHARE: Final = 0.05
+_PHASES: Final = 4
+_TIMEOUT_S: Final = 120.0
 
 
 class Folder(NamedTuple):
@@ -89,11 +104,11 @@ def measure_cold_jobs(run: Run, directory: Path) -> None:
 
 def _upload(s5cmd: str, folder: Path, side: Side) -> float:
     # A real client would run on another machine, and take no CPU time from the servers.
-    command = ["nice", *s5cmd_command(s5cmd, side.store), "--numworkers", str(_S3_CONNECTIONS)]
+    command = ["nice", *s5cmd_command(s5cmd, side.store.s3_url), "--numworkers", str(_S3_CONNECTIONS)]
     command += ["cp", f"{folder}/", f"s3://{bucket.NAME}/{folder.name}/"]
     os.sync()
     began_at = time.monotonic()
-    output_of(command, s3_environment(side.store, folder.parent))
+    output_of(command, s3_environment(side.store.bucket(), folder.parent))
     return time.monotonic() - began_at
 
 
@@ -121,3 +136,59 @@ def _read_ranges(files: Sequence[Path], count: int, side: Side) -> float:
             content = os.pread(file.fileno(), _RANGE_BYTES, start)
             requests.append(signer.request("GET", key, headers=headers, expected=content, status=206))
     return time_requests(signer.url, requests, _RANGE_CONNECTIONS)
+
+
+def check_scrub_ran(before: Mapping[str, float], after: Mapping[str, float]) -> None:
+    """Raise DriverFailed unless a web server's counters show a scrub during all the time between them."""
+    if after["scrub parts good"] <= before["scrub parts good"]:
+        raise DriverFailed("the scrubber verified no page while the visitors were measured")
+    if after["scrub rounds"]:
+        raise DriverFailed("the scrub ended before the measurement of the visitors did")
+
+
+def measure_cold_visitors(run: Run, directory: Path) -> None:
+    def run_dws(*arguments: str) -> None:
+        output_of(["nice", *DWS, *arguments], private_environment(directory) | host.client_variables)
+
+    def prepare(phase: int) -> list[Request]:
+        """Return a phase's requests, once the gateway has connected and the page cache is empty."""
+        # Each phase has its own images, so that the gateway has cached none of them.
+        own = requests[phase::_PHASES]
+        send(host.url, [own.pop() for _ in range(round(len(own) * _WARM_UP_SHARE))], _VISITOR_CONNECTIONS)
+        os.sync()
+        disk.evict()
+        return own
+
+    def visit(own: list[Request], is_over: Callable[[], bool] = lambda: False) -> float:
+        with run.watched():
+            return p99_ms(send(host.url, own, _VISITOR_CONNECTIONS, every_s=_VISIT_EVERY_S, is_over=is_over))
+
+    run.say(f"visitors of a dws host with {DELAY_MS} ms per disk access: alone, backup and scrub")
+    with slow_disk(directory, DELAY_MS) as disk, DwsHost(run, disk.path / "host") as host:
+        images = SITE.scaled(run).write(directory / "site")
+        host.deploy(directory / "site")
+        requests = [get(f"{host.url}/site/{it.name}", it.read_bytes()) for it in images]
+        random.Random(1).shuffle(requests)
+        # This file makes the backup and the scrub last longer than the visits.
+        [large] = LARGE.scaled(run).write(directory / "large")
+        run_dws("put", str(large), "--to", "/large/")
+        run_dws("config", "set", "scrub_bytes_s=0")
+        if run.wants("cold-alone"):
+            # The better of two measurements counts, because a stall in this one would flatter the others.
+            run.note("cold-alone", min(visit(prepare(0)), visit(prepare(1))))
+        if run.wants("cold-backup"):
+            own = prepare(2)
+            with ThreadPoolExecutor(1) as pool:
+                backup = pool.submit(run_dws, "backup", str(directory / "backup"))
+                figure = visit(own, backup.done)
+                backup.result()
+            run.note("cold-backup", figure)
+        if run.wants("cold-scrub"):
+            with host.client(_TIMEOUT_S) as client:
+                run_dws("config", "set", f"scrub_bytes_s={Config().scrub_bytes_s}")  # this begins a scrub
+                own, [server] = prepare(3), client.status().servers
+                before = client.node_stats(server.name).counters
+                figure = visit(own)
+                if not run.result.small:  # a scrub of the small data set ends too soon
+                    check_scrub_ran(before, client.node_stats(server.name).counters)
+            run.note("cold-scrub", figure)

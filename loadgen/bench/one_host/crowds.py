@@ -1,18 +1,192 @@
-"""Crowds on slow lines, served by a dws host and by Caddy plus MinIO: failures, waits and memory."""
+"""Crowds on slow lines who view or upload files, with every transfer's content checked, and idle memory."""
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+import hashlib
+import os
+import socket
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from pathlib import Path
+from ssl import SSLContext
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
-from dws.protocol.limits import MIB
+from dws.protocol.limits import KIB, MIB
 from loadgen.bench import table
-from loadgen.bench.one_host import people
-from loadgen.bench.one_host.people import CrowdResult, Gallery, Viewers
-from loadgen.bench.one_host.side_by_side import Side, side_by_side
+from loadgen.bench.bucket import Bucket
+from loadgen.bench.checked_requests import get
+from loadgen.bench.one_host.servers import Side, side_by_side
+from loadgen.bench.peers import DriverFailed
 from loadgen.bench.process_usage import family_memory, peak_family_memory
 from loadgen.bench.run import SMALL, Run
-from loadgen.bench.site_files import write_files
+from loadgen.bench.site_files import write_files, write_random_files
 from patterns.zeromq import interrupts
+from patterns.zeromq.process import open_many_files
+
+PHOTO_BYTES: Final = 3 * MIB
+#: A person gives up if the transfer takes this much longer than the line requires.
+PATIENCE_S: Final = 120
+#: With loopback's own sizes, the kernel would take a whole photo from the server at once.
+_SOCKET_BUFFER_BYTES: Final = 64 * KIB
+_SEGMENT_BYTES: Final = 1400
+_INTERRUPT_CHECK_S: Final = 0.5
+
+#: Returns exactly the given number of bytes of a response body.
+ReadBody = Callable[[int], Awaitable[bytes]]
+#: Requests a URL from an offset on, and waits for the head of a successful response.
+Download = Callable[[str, int], AbstractAsyncContextManager[ReadBody]]
+
+
+class Crowd(NamedTuple):
+    """People who arrive within `arrival_s`, and then each transfer `bytes_s` per second for `duration_s`."""
+
+    people: int
+    bytes_s: int
+    duration_s: int
+    arrival_s: float = 5.0
+
+    def small(self) -> "Crowd":
+        return Crowd(max(2, self.people // 50), self.bytes_s, duration_s=2, arrival_s=0)
+
+
+VIEWERS: Final = Crowd(300, 125_000, 15)
+MANY_VIEWERS: Final = VIEWERS._replace(people=2_000)
+PHONES: Final = Crowd(100, 250_000, 40)
+
+
+class CrowdResult(NamedTuple):
+    """The number of people who failed, by cause, and the longest wait from a sent request to its response."""
+
+    failures: Counter[str]
+    longest_wait_s: float
+
+
+class Gallery:
+    """Writes a site's files: photos, and a film that is a third as large as all photos together."""
+
+    def __init__(self, directory: Path, *, is_small: bool) -> None:
+        count = 4 if is_small else 150
+        self.directory = directory
+        self.photos = write_random_files(directory / "photos", count, PHOTO_BYTES)
+        [self.film] = write_random_files(directory / "films", 1, count * MIB, ".mp4")
+
+
+@asynccontextmanager
+async def connection(
+    url: str, tls: SSLContext | None = None
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Connect with the buffer and segment sizes of a path over the Internet."""
+    parts = urlsplit(url)
+    with socket.socket() as link:
+        link.setblocking(False)
+        link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BUFFER_BYTES)
+        link.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
+        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _SEGMENT_BYTES)
+        await asyncio.get_running_loop().sock_connect(link, (parts.hostname, parts.port))
+        name = parts.hostname if tls else None
+        reader, writer = await asyncio.open_connection(sock=link, ssl=tls, server_hostname=name)
+        try:
+            yield reader, writer
+        finally:
+            writer.transport.abort()
+
+
+async def read_head(reader: asyncio.StreamReader) -> str:
+    """Return the head of a response. Raises DriverFailed unless its status is 200 or 206."""
+    head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
+    if not head.startswith(("HTTP/1.1 200", "HTTP/1.1 206")):
+        raise DriverFailed(head.splitlines()[0])
+    return head
+
+
+@asynccontextmanager
+async def http1_download(url: str, offset: int) -> AsyncIterator[ReadBody]:
+    async with connection(url) as (reader, writer):
+        writer.write((get(url, range=f"bytes={offset}-") if offset else get(url)).message)
+        await read_head(reader)
+        yield reader.readexactly
+
+
+class Viewers:
+    """Crowds that view a gallery, which is served at `url`."""
+
+    def __init__(self, gallery: Gallery, url: str, download: Download = http1_download) -> None:
+        self._gallery = gallery
+        self._url = url
+        self._download = download
+
+    async def view_photos(self, crowd: Crowd) -> CrowdResult:
+        photos = self._gallery.photos
+        return await _run(crowd, lambda number: self._view(crowd, photos[number % len(photos)], 0))
+
+    async def watch_film(self, crowd: Crowd) -> CrowdResult:
+        """Let everyone watch the film from a different position."""
+        film = self._gallery.film
+        step_bytes = (film.stat().st_size - crowd.bytes_s * crowd.duration_s) // crowd.people
+        return await _run(crowd, lambda number: self._view(crowd, film, number * step_bytes))
+
+    async def _view(self, crowd: Crowd, file: Path, offset: int) -> float:
+        began_at = time.monotonic()
+        async with self._download(f"{self._url}/{file.relative_to(self._gallery.directory)}", offset) as read:
+            waited_s = time.monotonic() - began_at
+            with file.open("rb") as original:
+                original.seek(offset)
+                for _ in range(crowd.duration_s):
+                    if await read(crowd.bytes_s) != original.read(crowd.bytes_s):
+                        raise DriverFailed("wrong content")
+                    await asyncio.sleep(1)
+        return waited_s
+
+
+async def upload_photos(bucket: Bucket, crowd: Crowd) -> CrowdResult:
+    """Let everyone upload a new object in a single request."""
+    return await _run(crowd, partial(_upload, bucket, crowd))
+
+
+async def _upload(bucket: Bucket, crowd: Crowd, number: int) -> float:
+    piece, md5 = os.urandom(crowd.bytes_s), hashlib.md5(usedforsecurity=False)
+    size_bytes = crowd.bytes_s * crowd.duration_s
+    async with connection(bucket.url) as (reader, writer):
+        writer.write(bucket.head_of("PUT", f"{size_bytes}/{number}.jpg", size_bytes))
+        # A refusal may arrive before the end of the body.
+        response = asyncio.create_task(read_head(reader))
+        try:
+            for _ in range(crowd.duration_s):
+                await asyncio.wait([response], timeout=1)
+                if response.done():
+                    break
+                writer.write(piece)
+                md5.update(piece)
+            sent_at = time.monotonic()
+            if md5.hexdigest() not in await response:
+                raise DriverFailed("wrong ETag")
+        finally:
+            response.cancel()
+    return time.monotonic() - sent_at
+
+
+async def _run(crowd: Crowd, transfer: Callable[[int], Awaitable[float]]) -> CrowdResult:
+    """Run `transfer` for each person. It takes the person's number, and returns the wait for the response."""
+    failures: Counter[str] = Counter()
+
+    async def arrive(number: int) -> float:
+        await asyncio.sleep(crowd.arrival_s * number / crowd.people)
+        try:
+            async with asyncio.timeout(crowd.duration_s + PATIENCE_S):
+                return await transfer(number)
+        except (DriverFailed, OSError, EOFError) as error:
+            failures[str(error) if isinstance(error, DriverFailed) else type(error).__name__] += 1
+            return 0.0
+
+    open_many_files()
+    people = [asyncio.create_task(arrive(number)) for number in range(crowd.people)]
+    while not all(person.done() for person in people):
+        interrupts.check()
+        await asyncio.wait(people, timeout=_INTERRUPT_CHECK_S)
+    return CrowdResult(failures, max(person.result() for person in people))
 
 
 def measure_crowds(run: Run, directory: Path) -> None:
@@ -23,11 +197,11 @@ def measure_crowds(run: Run, directory: Path) -> None:
 
 
 async def _send_crowds(run: Run, sides: Sequence[Side], gallery: Gallery) -> None:
-    phones, many = (it.small() if run.sizes == SMALL else it for it in (people.PHONES, people.MANY_VIEWERS))
+    phones, many = (it.small() if run.sizes == SMALL else it for it in (PHONES, MANY_VIEWERS))
     if run.wants(*table.SLOW_CROWD_ROWS["phones"]):
         # Uploads take long and little CPU time, so both sides take them at once.
         await asyncio.gather(
-            *(_measure(run, it, "phones", people.upload_photos(it.store.bucket(), phones)) for it in sides)
+            *(_measure(run, it, "phones", upload_photos(it.store.bucket(), phones)) for it in sides)
         )
     if run.wants(*table.SLOW_CROWD_ROWS["many"]):
         for side in sides:

@@ -11,11 +11,8 @@ from typing import Final
 from dws.protocol.limits import MIB
 from dws.sdk.inputs.file_scan import digest_of
 from loadgen.bench import table
-from loadgen.bench.comparison import in_turn
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.commands import measure_command, time_command
 from loadgen.bench.one_host.servers import DWS, DwsHost, MinIO, mc_alias, s3_environment
-from loadgen.bench.peers import find, output_of
+from loadgen.bench.peers import DriverFailed, find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
 
@@ -53,11 +50,11 @@ def _fill_source(run: Run, directory: Path, environment: Mapping[str, str]) -> d
 
 
 def _import(run: Run, source: MinIO, environment: Mapping[str, str]) -> dict[str, float]:
-    elapsed_s, memory_mb = measure_command(run, _IMPORT, environment)
+    elapsed_s, memory_mb = run.measure_command(_IMPORT, environment)
     downloads = source.counter("total", "GetObject")
     if not downloads:
         raise DriverFailed("MinIO's metrics show no downloads; the benchmark needs MinIO 2025 or later")
-    again_s, _ = time_command(run, _IMPORT, environment)
+    again_s, _ = run.time_command(_IMPORT, environment)
     if repeated := source.counter("total", "GetObject") - downloads:
         raise DriverFailed(f"the import without changes downloaded {repeated:,.0f} objects")
     return {"import-time": elapsed_s, "import-memory": memory_mb, "import-again-time": again_s}
@@ -65,18 +62,16 @@ def _import(run: Run, source: MinIO, environment: Mapping[str, str]) -> dict[str
 
 def _mirror(run: Run, environment: Mapping[str, str]) -> dict[str, float]:
     output_of(_mc("mb", f"new/{_BUCKET}"), environment)
-    elapsed_s, memory_mb = measure_command(
-        run, _mc("mirror", f"old/{_BUCKET}", f"new/{_BUCKET}"), environment
-    )
+    elapsed_s, memory_mb = run.measure_command(_mc("mirror", f"old/{_BUCKET}", f"new/{_BUCKET}"), environment)
     return {"mirror-time": elapsed_s, "mirror-memory": memory_mb}
 
 
 def measure_import(run: Run, directory: Path) -> None:
     run.say("a move from MinIO")
     with MinIO(run, directory / "minio") as source:
-        environment = s3_environment(source, directory) | {"MC_HOST_old": mc_alias(source)}
+        environment = s3_environment(source.bucket(), directory) | {"MC_HOST_old": mc_alias(source)}
         digests = _fill_source(run, directory / "files", environment)
-        for side in in_turn(run, ["import", "mirror"]):
+        for side in run.in_turn(["import", "mirror"]):
             if not run.wants(*(key for key in table.IMPORT if key.startswith(side))):
                 continue
             with DwsHost(run, directory / side) as host, host.client(_TIMEOUT_S) as client:

@@ -13,11 +13,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dws.protocol.limits import MIB
-from loadgen.bench.comparison import in_turn
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.commands import time_command
 from loadgen.bench.one_host.servers import ACCESS_KEY, DWS, LOOPBACK, DwsHost, s3_environment
-from loadgen.bench.peers import find, output_of
+from loadgen.bench.peers import DriverFailed, find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_random_files
@@ -46,7 +43,7 @@ def _environment(host: DwsHost, line: Relay, certificate: Path, home: Path) -> d
     s3_address = _distant_address(line, host.s3_url)
     python = {name: value for name, value in host.client_variables.items() if name.startswith("PYTHON")}
     return {
-        **s3_environment(host, home),
+        **s3_environment(host.bucket(), home),
         **python,
         "SSL_CERT_FILE": str(certificate),
         "DWS_CONFIG": "",
@@ -72,8 +69,8 @@ def _measure_listings(run: Run, host: DwsHost, environment: Mapping[str, str]) -
         client.put({f"/listed/{name}": name.encode() for name in _LISTED_NAMES})
     times_s: dict[str, list[float]] = {key: [] for key in filter(run.wants, commands)}
     for turn in range(1 if run.result.small else _LISTINGS):
-        for key in in_turn(run, list(times_s), turn):
-            elapsed_s, listing = time_command(run, commands[key], environment)
+        for key in run.in_turn(list(times_s), turn):
+            elapsed_s, listing = run.time_command(commands[key], environment)
             if [Path(row.split()[-1]).name for row in listing.splitlines()] != _LISTED_NAMES:
                 raise DriverFailed(f"{key}: the listing does not have the expected files")
             times_s[key].append(elapsed_s)
@@ -102,7 +99,7 @@ def _measure_transfers(run: Run, host: DwsHost, environment: Mapping[str, str], 
     loads = {"large": (1, _LARGE_BYTES // divisor), "small": (_SMALL_FILES // divisor, run.sizes.page_bytes)}
     source, copy = directory / "source", directory / "copy"
     for turn, (load, (count, size_bytes)) in enumerate(loads.items()):
-        for side in in_turn(run, ("laptop", "mc"), turn):
+        for side in run.in_turn(("laptop", "mc"), turn):
             bucket = f"{side}-{load}"
             if not run.wants(f"{bucket}-up", f"{bucket}-down"):
                 continue
@@ -110,7 +107,7 @@ def _measure_transfers(run: Run, host: DwsHost, environment: Mapping[str, str], 
                 client.create_bucket(bucket)
             names = [file.name for file in write_random_files(source, count, size_bytes)]
             commands = _transfer_commands(side, bucket, source, copy)
-            times_s = {key: time_command(run, command, environment)[0] for key, command in commands.items()}
+            times_s = {key: run.time_command(command, environment)[0] for key, command in commands.items()}
             if filecmp.cmpfiles(source, copy, names, shallow=False)[0] != names:
                 raise DriverFailed(f"{bucket}: the downloaded files differ from the uploaded ones")
             for key in filter(run.wants, times_s):

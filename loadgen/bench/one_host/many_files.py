@@ -16,12 +16,10 @@ from dws.primitives.grouping import grouped
 from dws.protocol.limits import MIB
 from dws.runtime.cgroups import kills_in
 from loadgen.bench import table
-from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.servers import DwsHost
-from loadgen.bench.peers import Missing
+from loadgen.bench.peers import DriverFailed, Missing
 from loadgen.bench.process_usage import family_memory
-from loadgen.bench.run import Run
-from loadgen.bench.stages import Stages
+from loadgen.bench.run import Run, Stages
 from loadgen.drill.cgroups import limited_cgroup
 from patterns.zeromq import interrupts
 

@@ -25,10 +25,8 @@ import psutil
 
 from loadgen.bench import table
 from loadgen.bench.checked_requests import get, send
-from loadgen.bench.comparison import in_turn, turn_count
-from loadgen.bench.driving import DriverFailed
 from loadgen.bench.one_host.servers import LOOPBACK, Caddy, Certificate, DwsHost, private_environment
-from loadgen.bench.peers import Missing, find
+from loadgen.bench.peers import DriverFailed, Missing, find
 from loadgen.bench.process_usage import family_cpu_s
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
@@ -247,8 +245,8 @@ def measure_page_loads(run: Run, directory: Path) -> None:
         kinds = sorted({visitor.server for visitor in visitors})
         urls = {kind: _serve(run, stack, kind, root, certificate) for kind in kinds}
         stack.enter_context(run.watched())
-        for turn in range(turn_count(run)):
-            for visitor in in_turn(run, visitors, turn):
+        for turn in run.turns:
+            for visitor in run.in_turn(visitors, turn):
                 url = f"{urls[visitor.server]}/{visitor.site}{_PAGE}"
                 _set_age(root / visitor.site, visitor.file_age_s)
                 visits = {visitor.first_key: "downloaded", visitor.second_key: visitor.second_source}

@@ -14,15 +14,13 @@ from typing import Final
 from dws.protocol.limits import MIB
 from dws.tenancy.records import Rule
 from loadgen.bench.checked_requests import get, head, send
-from loadgen.bench.comparison import CONNECTIONS, Sender, compare, in_turn, turn_count
-from loadgen.bench.driving import DriverFailed
+from loadgen.bench.comparison import CONNECTIONS, Asked, Sender, compare
 from loadgen.bench.one_host.servers import LOOPBACK, Caddy, DwsHost, private_environment
-from loadgen.bench.peers import Asked, Nginx, answers, find, h2load, output_of
+from loadgen.bench.peers import DriverFailed, Nginx, answers, find, h2load, output_of
 from loadgen.bench.process_usage import family_cpu_s, family_memory
 from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_random
-from loadgen.bench.traffic import Traffic
 from patterns.zeromq import interrupts
 
 _DOMAINS: Final = [f"app{number}.test" for number in range(10)]
@@ -117,7 +115,7 @@ class _Visitor:
         """Return how many requests fail while one upstream of the pool stops and returns."""
         body = _FORM if method == "POST" else ""
         request = head(method, "/pool/", {"host": _DOMAINS[0], "content-length": str(len(body))}).decode()
-        sender = Sender(method, self.server.url, Traffic(([request + body],)), self._directory)
+        sender = Sender(method, self.server.url, [[request + body]], self._directory)
         with ThreadPoolExecutor(1) as thread:
             outage = thread.submit(pool[-1].stop_and_return)
             load = sender.send(CONNECTIONS, seconds=_OUTAGE_LOAD_S)
@@ -125,7 +123,7 @@ class _Visitor:
         used = {response.body for response in send(self.server.url, [get("/pool/", host=_DOMAINS[0])] * 100)}
         if len(used) != len(pool):
             raise DriverFailed(f"{self.server.url} uses {len(used)} of {len(pool)} upstreams after an outage")
-        return load.status + load.failed
+        return load.failed
 
     def _transfer(self, path: str, *flags: str) -> str:
         return output_of([*self._curl, *flags, self.server.url + path], private_environment(self._directory))
@@ -134,7 +132,7 @@ class _Visitor:
 class _SenderBesideDownload(Sender):
     """A sender of a site's traffic, during each of whose turns `visitor` downloads the large file."""
 
-    def __init__(self, key: str, traffic: Traffic, visitor: _Visitor, directory: Path) -> None:
+    def __init__(self, key: str, traffic: list[list[str]], visitor: _Visitor, directory: Path) -> None:
         super().__init__(key, visitor.server.url, traffic, directory)
         self.download_rates: list[float] = []
         self._visitor = visitor
@@ -172,10 +170,10 @@ def _measure_site(run: Run, host: DwsHost, visitor: _Visitor, directory: Path) -
         guards = Rule(allow=("10.0.0.0/8", "2001:db8::/32", LOOPBACK), rate_limit="1000000/s")
         client.set_domain("guarded.test", rules=[guards], allow_public=True)
     send(host.url, [request := get("/photo.jpg", photo, host="site.test")])
-    traffic = Traffic(([request.message.decode()],))
+    traffic = [[request.message.decode()]]
     alone = Sender("proxy-site-alone", host.url, traffic, directory)
     beside = _SenderBesideDownload("proxy-site-beside", traffic, visitor, directory)
-    guarded_traffic = Traffic(([get("/photo.jpg", host="guarded.test").message.decode()],))
+    guarded_traffic = [[get("/photo.jpg", host="guarded.test").message.decode()]]
     guarded = Sender("proxy-site-guarded", host.url, guarded_traffic, directory)
     alone.send(CONNECTIONS)
     compare(run, [sender for sender in (alone, guarded, beside) if run.wants(sender.key)])
@@ -211,8 +209,8 @@ def measure_proxies(run: Run, directory: Path) -> None:
         os.sync()
         with run.watched():
             for name, job in jobs.items():
-                for turn in range(turn_count(run)):
-                    for side in in_turn(run, list(visitors), turn):
+                for turn in run.turns:
+                    for side in run.in_turn(list(visitors), turn):
                         if run.wants(key := f"{side}-proxy-{name}"):
                             samples[key].append(visitors[side].cpu_s(job))
             for method in ("GET", "POST"):

@@ -7,14 +7,14 @@ import secrets
 import socket
 import sys
 import time
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple
 
 import dws
 from dws.auth.keys import admin_key
-from dws.errors import DwsError
 from dws.runtime.processes import node_environment, tls_flags
 from loadgen.bench.bucket import NAME, Bucket
 from loadgen.bench.peers import Child, Missing, answers, find, free_port, output_of
@@ -76,16 +76,6 @@ api_bind_addr = "{s3_address}"
 """
 
 
-class S3Server(Protocol):
-    """A server that accepts S3 requests with `ACCESS_KEY`."""
-
-    @property
-    def s3_url(self) -> str: ...
-
-    @property
-    def secret_key(self) -> str: ...
-
-
 class Store(Child):
     """A server with an S3 port."""
 
@@ -131,10 +121,7 @@ class DwsHost(Store):
 
     def _start(self) -> None:
         self._agent.start()
-        try:
-            await_started([self._agent], _START_S)
-        except DwsError as error:
-            raise Missing(str(error)) from error
+        await_started([self._agent], _START_S)
 
     def close(self) -> None:
         self._agent.terminate()
@@ -293,24 +280,24 @@ def minio_environment(home: Path, secret_key: str) -> dict[str, str]:
     }
 
 
-def s3_environment(server: S3Server, home: Path) -> dict[str, str]:
-    """Return a private environment for an S3 client of this server."""
+def s3_environment(bucket: Bucket, home: Path) -> dict[str, str]:
+    """Return a private environment for an S3 client of this bucket's server."""
     return private_environment(home) | {
-        "AWS_ENDPOINT_URL": server.s3_url,
-        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
-        "AWS_SECRET_ACCESS_KEY": server.secret_key,
+        "AWS_ENDPOINT_URL": bucket.url,
+        "AWS_ACCESS_KEY_ID": bucket.access_key,
+        "AWS_SECRET_ACCESS_KEY": bucket.secret_key,
         "AWS_REGION": "us-east-1",
         "AWS_EC2_METADATA_DISABLED": "true",
     }
 
 
-def mc_alias(server: S3Server) -> str:
+def mc_alias(server: Store) -> str:
     return server.s3_url.replace("//", f"//{ACCESS_KEY}:{server.secret_key}@")
 
 
-def s5cmd_command(program: str, server: S3Server) -> list[str]:
+def s5cmd_command(program: str, url: str) -> list[str]:
     """Return the start of an s5cmd command. It has no retries, so a failed request fails the measurement."""
-    return [program, "--endpoint-url", server.s3_url, "--retry-count", "0", "--log", "error"]
+    return [program, "--endpoint-url", url, "--retry-count", "0", "--log", "error"]
 
 
 def _free_port_range(count: int) -> int:
@@ -321,3 +308,31 @@ def _free_port_range(count: int) -> int:
                 probes.enter_context(socket.socket()).bind((LOOPBACK, port))
             return first
     raise Missing(f"{count} consecutive free ports between {_FIRST_PORTS.start} and {_FIRST_PORTS.stop}")
+
+
+class Side(NamedTuple):
+    """One side of the comparison. The keys of its rows start with `name`."""
+
+    name: str
+    site_url: str
+    store: DwsHost | MinIO
+    processes: Nodes
+
+
+@contextmanager
+def side_by_side(run: Run, directory: Path, site: Path) -> Iterator[Sequence[Side]]:
+    """Start the servers, and yield both sides in this round's order."""
+    with (
+        Caddy(run, directory / "caddy", site.parent, None) as caddy,
+        MinIO(run, directory / "minio") as minio,
+        DwsHost(run, directory / "host") as host,
+    ):
+        host.deploy(site)
+        sides = [
+            Side("host", f"{host.url}/{site.name}", host, host.processes),
+            Side("peers", f"{caddy.url}/{site.name}", minio, [*caddy.processes, *minio.processes]),
+        ]
+        for side in sides:
+            side.store.bucket().ask("PUT", "")
+        os.sync()
+        yield run.in_turn(sides)

@@ -9,13 +9,14 @@ from contextlib import closing, suppress
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 import dws
 from dws.host.overview.listing import HostEntry
 from dws.runtime.processes import node_environment
+from loadgen.bench.bucket import Bucket
 from loadgen.bench.one_host.servers import ACCESS_KEY, DWS, minio_environment
 from loadgen.bench.peers import Child, Missing, find, output_of
 from loadgen.bench.run import Run
@@ -28,13 +29,6 @@ _START_TIMEOUT_S: Final = 180.0
 _HEALTH_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 1.0
 _STAT_BLOCK_BYTES: Final = 512
-
-
-class Endpoint(NamedTuple):
-    """The S3 port of one host."""
-
-    s3_url: str
-    secret_key: str
 
 
 class _Listing(msgspec.Struct):
@@ -61,8 +55,8 @@ class Cluster(Child, ABC):
     @abstractmethod
     def _survives_a_loss(self) -> bool: ...
 
-    def endpoint(self, host: int) -> Endpoint:
-        return Endpoint(f"http://{address(host)}:{_S3_PORT}", self._secret_key)
+    def bucket(self, host: int) -> Bucket:
+        return Bucket(f"http://{address(host)}:{_S3_PORT}", ACCESS_KEY, self._secret_key)
 
     def pid(self, host: int) -> int:
         return self._processes[HOSTS.index(host)].pid
@@ -160,7 +154,7 @@ class MinIOCluster(Cluster):
         # Without a threshold, a distributed MinIO does not use directories on the root file system.
         environment["MINIO_ROOTDRIVE_THRESHOLD_SIZE"] = "1MiB"
         self._versions["MinIO"] = output_of([program, "--version"], environment).split()[2]
-        drives = [f"{self.endpoint(host).s3_url}{self._data(host)}" for host in HOSTS]
+        drives = [f"{self.bucket(host).url}{self._data(host)}" for host in HOSTS]
         commands = [[program, "server", f"--address={address(host)}:{_S3_PORT}", *drives] for host in HOSTS]
         self._start_hosts(commands, environment)
 

@@ -1,81 +1,132 @@
-"""One round of the group `three-hosts`: transfers with s5cmd, disk space, memory, and the loss of a host."""
+"""The measurements of three hosts: transfers, disk space, memory, idle cost, and the loss of a host."""
 
 import filecmp
 import os
+import random
 import shutil
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from dws.protocol.limits import MIB
-from loadgen.bench import bucket
-from loadgen.bench.comparison import in_turn
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.commands import time_command
+import psutil
+
+from dws.protocol.limits import KIB, MIB
+from loadgen.bench.bucket import NAME, Bucket
 from loadgen.bench.one_host.servers import s3_environment, s5cmd_command
-from loadgen.bench.peers import Missing, find
+from loadgen.bench.peers import DriverFailed, find
 from loadgen.bench.process_usage import family_memory, peak_family_memory
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
 from loadgen.bench.three_hosts.clusters import HOSTS, Cluster, DwsCluster, MinIOCluster
-from loadgen.bench.three_hosts.host_loss import lose_leader
 from loadgen.drill.lan import Lan
-from loadgen.drill.links import NotPossible
+from patterns.zeromq import interrupts
+
+_OBJECT_BYTES: Final = 4 * KIB
+_INTERVAL_S: Final = 0.2
 
 #: The end of each row's key, and the row's value.
 _Figures = Iterator[tuple[str, float]]
 
-_BUCKET: Final = f"s3://{bucket.NAME}"
+_BUCKET: Final = f"s3://{NAME}"
 _WORKERS: Final = 32
 _LOSS_REQUESTS: Final = 100
 _SMALL_LOSS_REQUESTS: Final = 10
 
+#: The first checks of a new host's stores have ended by then.
+_SETTLE_S: Final = 75.0
+_MEASURE_S: Final = 60.0
+_SMALL_S: Final = 2.0
+_DAY_S: Final = 86_400
+_IDLE_LOSS_REQUESTS: Final = 25
 
-class _Transfers:
-    """Uploads through one follower and downloads through the other, whose cache has not seen the objects."""
 
-    def __init__(self, run: Run, cluster: Cluster, s5cmd: str, directory: Path) -> None:
-        self._run = run
-        self._cluster = cluster
-        self._program = s5cmd
-        self._directory = directory
-        self._upload_host, self._download_host = sorted(set(HOSTS) - {cluster.leader()})
+class Outcome(NamedTuple):
+    """The result of one request. `error` is empty if the request succeeded."""
 
-    def measure(self) -> _Figures:
-        hosts = [[("host", self._cluster.pid(host))] for host in HOSTS]
-        yield "idle-memory", max(family_memory(host).total() for host in hosts) / MIB
-        self._s5cmd(self._upload_host, "mb", _BUCKET)
-        self._copy_folder("warm-up")
-        with ExitStack() as samplers:
-            peaks = [samplers.enter_context(peak_family_memory(host)) for host in hosts]
-            for name in ("small", "large"):
-                sizes = [file.stat().st_size for file in (self._directory / name).iterdir()]
-                amount = len(sizes) if name == "small" else sum(sizes)
-                before_bytes = self._cluster.disk_bytes()
-                upload_s, download_s = self._copy_folder(name)
-                yield f"{name}-up", amount / upload_s
-                yield f"{name}-down", amount / download_s
-                yield f"{name}-disk", (self._cluster.disk_bytes() - before_bytes) / sum(sizes)
-        yield "peak-memory", max(peak.total_bytes for peak in peaks) / MIB
+    key: str
+    wait_s: float
+    error: str = ""
 
-    def _copy_folder(self, name: str) -> tuple[float, float]:
+
+def lose_leader(cluster: Cluster, count: int) -> tuple[list[Outcome], list[Outcome]]:
+    """Switch the leader's host off, and return the outcomes of the next `count` reads and `count` writes.
+
+    Requests start on a fixed schedule, so a server that stalls gets as many as one that refuses at once.
+    """
+    leader = cluster.leader()
+    survivor, witness = (cluster.bucket(host) for host in HOSTS if host != leader)
+    # These objects arrive through another host and are read once, so no read comes from a gateway's cache.
+    for number in range(count):
+        witness.ask("PUT", f"before/{number}", _content(f"before/{number}"))
+    reads, writes = [], []
+    with ThreadPoolExecutor(2 * count) as pool:
+        cluster.switch_off(leader)
+        for number in range(count):
+            reads.append(pool.submit(timed_request, survivor, "GET", f"before/{number}"))
+            writes.append(pool.submit(timed_request, survivor, "PUT", f"after/{number}"))
+            interrupts.sleep(_INTERVAL_S)
+        acknowledged = [write.result().key for write in writes if not write.result().error]
+        for check in pool.map(lambda key: timed_request(witness, "GET", key), acknowledged):
+            if check.error:
+                raise DriverFailed(f"an acknowledged write cannot be read back: {check.error}")
+    return [read.result() for read in reads], [write.result() for write in writes]
+
+
+def timed_request(bucket: Bucket, method: str, key: str) -> Outcome:
+    """Send one GET or PUT without retries. Raise DriverFailed if a GET returns wrong content."""
+    content = _content(key)
+    began = time.monotonic()
+    try:
+        body = bucket.ask(method, key, content if method == "PUT" else b"")
+    except DriverFailed as error:
+        return Outcome(key, time.monotonic() - began, str(error))
+    if method == "GET" and body != content:
+        raise DriverFailed(f"{bucket.url} returned wrong content for {key}")
+    return Outcome(key, time.monotonic() - began)
+
+
+def _content(key: str) -> bytes:
+    return random.Random(key).randbytes(_OBJECT_BYTES)
+
+
+def _transfer(run: Run, cluster: Cluster, s5cmd: str, directory: Path) -> _Figures:
+    """Upload through one follower and download through the other, whose cache has not seen the objects."""
+    uploads, downloads = (cluster.bucket(host) for host in sorted(set(HOSTS) - {cluster.leader()}))
+
+    def time_s5cmd(via: Bucket, *arguments: str) -> float:
+        command = [*s5cmd_command(s5cmd, via.url), f"--numworkers={_WORKERS}", *arguments]
+        return run.time_command(command, s3_environment(via, directory))[0]
+
+    def copy_folder(name: str) -> tuple[float, float]:
         """Return the seconds for the upload of a folder, and for its download."""
-        folder, downloads = self._directory / name, self._directory / "downloads"
-        upload_s = self._s5cmd(self._upload_host, "cp", f"{folder}/", f"{_BUCKET}/{name}/")
-        download_s = self._s5cmd(self._download_host, "cp", f"{_BUCKET}/{name}/*", f"{downloads}/")
-        _, different, missing = filecmp.cmpfiles(folder, downloads, os.listdir(folder), shallow=False)
+        folder, copy = directory / name, directory / "downloads"
+        upload_s = time_s5cmd(uploads, "cp", f"{folder}/", f"{_BUCKET}/{name}/")
+        download_s = time_s5cmd(downloads, "cp", f"{_BUCKET}/{name}/*", f"{copy}/")
+        _, different, missing = filecmp.cmpfiles(folder, copy, os.listdir(folder), shallow=False)
         if different or missing:
             raise DriverFailed(f"{len(different)} downloaded files differ, and {len(missing)} are missing")
-        shutil.rmtree(downloads)
+        shutil.rmtree(copy)
         return upload_s, download_s
 
-    def _s5cmd(self, host: int, *arguments: str) -> float:
-        endpoint = self._cluster.endpoint(host)
-        command = [*s5cmd_command(self._program, endpoint), f"--numworkers={_WORKERS}", *arguments]
-        elapsed_s, _ = time_command(self._run, command, s3_environment(endpoint, self._directory))
-        return elapsed_s
+    hosts = [[("host", cluster.pid(host))] for host in HOSTS]
+    yield "idle-memory", max(family_memory(host).total() for host in hosts) / MIB
+    time_s5cmd(uploads, "mb", _BUCKET)
+    copy_folder("warm-up")
+    with ExitStack() as samplers:
+        peaks = [samplers.enter_context(peak_family_memory(host)) for host in hosts]
+        for name in ("small", "large"):
+            sizes = [file.stat().st_size for file in (directory / name).iterdir()]
+            amount = len(sizes) if name == "small" else sum(sizes)
+            before_bytes = cluster.disk_bytes()
+            upload_s, download_s = copy_folder(name)
+            yield f"{name}-up", amount / upload_s
+            yield f"{name}-down", amount / download_s
+            yield f"{name}-disk", (cluster.disk_bytes() - before_bytes) / sum(sizes)
+    yield "peak-memory", max(peak.total_bytes for peak in peaks) / MIB
 
 
 def _measure_loss(run: Run, cluster: Cluster) -> _Figures:
@@ -96,13 +147,41 @@ def measure_three_hosts(run: Run, directory: Path) -> None:
     write_random_files(directory / "small", run.sizes.pages // 5, run.sizes.page_bytes)
     write_random_files(directory / "large", 1, run.sizes.large_bytes // 2, ".bin")
     kinds: list[tuple[str, type[Cluster]]] = [("dws", DwsCluster), ("minio", MinIOCluster)]
-    for side, kind in in_turn(run, kinds):
+    for side, kind in run.in_turn(kinds):
         if not any(key.startswith(f"{side}3-") for key in run.keys):
             continue
-        try:
-            with closing(Lan()) as lan, kind(run, lan, directory / side) as cluster:
-                transfers = _Transfers(run, cluster, s5cmd, directory)
-                for row, value in chain(transfers.measure(), _measure_loss(run, cluster)):
-                    run.note(f"{side}3-{row}", value)
-        except NotPossible as error:
-            raise Missing(str(error)) from error
+        with closing(Lan()) as lan, kind(run, lan, directory / side) as cluster:
+            for row, value in chain(_transfer(run, cluster, s5cmd, directory), _measure_loss(run, cluster)):
+                run.note(f"{side}3-{row}", value)
+
+
+def _usage(cluster: Cluster, host: int) -> tuple[float, int]:
+    """Return the CPU seconds of a host's processes, and the bytes that they have sent to the disk."""
+    agent = psutil.Process(cluster.pid(host))
+    family = agent, *agent.children(recursive=True)
+    return sum(sum(it.cpu_times()[:4]) for it in family), sum(it.io_counters().write_bytes for it in family)
+
+
+def _measure_idle(run: Run, cluster: Cluster) -> None:
+    interrupts.sleep(_SMALL_S if run.result.small else _SETTLE_S)
+    with run.watched():
+        began, before = time.monotonic(), [_usage(cluster, host) for host in HOSTS]
+        interrupts.sleep(_SMALL_S if run.result.small else _MEASURE_S)
+        elapsed_s, after = time.monotonic() - began, [_usage(cluster, host) for host in HOSTS]
+        cluster.bucket(HOSTS[0]).ask("PUT", "")
+        # A host's first S3 request starts a process, which must not count as part of the failover.
+        for host in HOSTS:
+            cluster.bucket(host).ask("GET", "")
+        reads, writes = lose_leader(cluster, _IDLE_LOSS_REQUESTS)
+    if errors := [it.error for it in reads + writes if it.error]:
+        raise DriverFailed(f"{len(errors)} requests failed after the loss of a host: {errors[-1]}")
+    used = [(end[0] - start[0], end[1] - start[1]) for start, end in zip(before, after, strict=True)]
+    run.note("hosts-idle-cpu", 100 * sum(cpu_s for cpu_s, _ in used) / len(used) / elapsed_s)
+    run.note("hosts-idle-writes", max(size_bytes for _, size_bytes in used) / elapsed_s * _DAY_S / 1e9)
+    run.note("hosts-idle-failover", max(it.wait_s for it in reads + writes))
+
+
+def measure_idle_hosts(run: Run, directory: Path) -> None:
+    run.say("three idle hosts in network namespaces, and the loss of the leader's host")
+    with closing(Lan()) as lan, DwsCluster(run, lan, directory / "dws") as cluster:
+        _measure_idle(run, cluster)

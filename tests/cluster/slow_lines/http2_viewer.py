@@ -8,8 +8,8 @@ from h2 import events
 from h2.connection import H2Connection
 
 from dws.protocol.limits import KIB, MIB
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.people import connection
+from loadgen.bench.one_host.crowds import connection
+from loadgen.bench.peers import DriverFailed
 
 #: Chromium's flow-control window. It exceeds what a viewer reads, so only TCP slows the server down.
 WINDOW_BYTES = 6 * MIB

@@ -22,7 +22,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.limits import MIB
 from dws.runtime.cgroups import kills_in
 from loadgen.bench.bucket import Bucket
-from loadgen.bench.one_host.people import PHONES, VIEWERS, Crowd, Gallery, Viewers, upload_photos
+from loadgen.bench.one_host.crowds import PHONES, VIEWERS, Crowd, Gallery, Viewers, upload_photos
 from loadgen.bench.process_usage import peak_family_memory
 from loadgen.bench.self_signed import self_signed
 from tests.cluster.slow_lines.http2_viewer import http2_download

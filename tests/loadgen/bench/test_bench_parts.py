@@ -9,14 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from loadgen.bench import callers, stages, table
+from loadgen.bench import callers, table
 from loadgen.bench.bench import ALL_STAGES
-from loadgen.bench.driving import DriverFailed
 from loadgen.bench.figures import Machine, Result
-from loadgen.bench.peers import Missing, parse_benchmark
+from loadgen.bench.peers import DriverFailed, Missing, parse_benchmark
 from loadgen.bench.process_usage import family_cpu_s
 from loadgen.bench.quiet import Looks, _Seen, descendants, others
-from loadgen.bench.run import SMALL, Run
+from loadgen.bench.run import SMALL, Run, measure_round
 from loadgen.cli import main
 
 OWN, KERNEL = 100, 2
@@ -124,8 +123,8 @@ def test_a_missing_peer_is_named_and_the_others_are_measured(
     result = Result(Machine(2, "", "", 0.0), 0.2, 0, {}, [table.series_of(key) for key in keys])
     said: list[str] = []
     run = Run(result, keys, tmp_path, SMALL, said.append)
-    stages.measure_round(run, ALL_STAGES)
-    stages.measure_round(run, ALL_STAGES)
+    measure_round(run, ALL_STAGES)
+    measure_round(run, ALL_STAGES)
     assert result.missing == ["weed (conda-forge package seaweedfs)"]
     ours, write, read = result.series
     assert len(ours.rates) == 2 and not write.rates

@@ -3,7 +3,6 @@
 import shutil
 from collections import Counter
 from collections.abc import Iterator
-from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -13,23 +12,17 @@ from loadgen.bench import table
 from loadgen.bench.bench import ALL_STAGES
 from loadgen.bench.comparison import Sender
 from loadgen.bench.figures import Machine, Result
-from loadgen.bench.run import SMALL, Run
-from loadgen.bench.stages import measure_round
-from loadgen.bench.traffic import VISITORS, Browsers, Traffic, draw_by_zipf, draw_evenly
+from loadgen.bench.long_tail import VISITORS, browser_traffic, draw_by_zipf
+from loadgen.bench.run import SMALL, Run, measure_round
 from tests.loadgen.builders import serving
 
-URL = "http://127.0.0.1:8080/docs"
+URL = "http://127.0.0.1:8080"
 PAGES = [f"/{number}.html" for number in range(100)]
 BODY = b"text " * 100
 
 
-@cache
-def browsers_of(url: str) -> Browsers:
-    return Browsers(url, PAGES)
-
-
-def request_of(traffic: Traffic, number: int = 0) -> str:
-    return "".join(column[number % len(column)] for column in traffic.columns)
+def request_of(columns: list[list[str]], number: int) -> str:
+    return "".join(column[number % len(column)] for column in columns)
 
 
 def fields_of(request: str) -> dict[str, str]:
@@ -47,25 +40,21 @@ def test_zipf_weights_fall_with_the_rank() -> None:
 
 def test_random_page_selection_is_deterministic() -> None:
     assert draw_by_zipf(PAGES, 100) == draw_by_zipf(PAGES[::-1], 100)
-    assert draw_evenly(PAGES, 100) == draw_evenly(PAGES, 100)
+    assert browser_traffic(URL, PAGES) == browser_traffic(URL, PAGES)
 
 
 def test_even_draws_favour_no_page() -> None:
-    counts = Counter(draw_evenly(PAGES, 50_000))
+    counts = Counter(head.split()[1] for head in browser_traffic(URL, PAGES)[0][:50_000])
     assert all(400 < counts[path] < 600 for path in PAGES)
 
 
-def test_paths_are_percent_encoded() -> None:
-    assert request_of(browsers_of(URL).traffic(["/a é.js"])).startswith("GET /docs/a%20%C3%A9.js ")
-
-
 def test_cookies_and_referrers_vary() -> None:
-    traffic = browsers_of(URL).traffic(draw_by_zipf(PAGES, 1_000))
+    traffic = browser_traffic(URL, PAGES)
     requests = [request_of(traffic, number) for number in range(20_000)]
     fields = [fields_of(request) for request in requests]
     cookies = {each["Cookie"] for each in fields}
     assert 0.95 * VISITORS < len(cookies) <= VISITORS
-    assert {each["Referer"] for each in fields} == {URL + path for path in PAGES}
+    assert len({each["Referer"] for each in fields}) > 800
     assert len(set(requests)) > 0.99 * len(requests)
 
 
@@ -111,8 +100,8 @@ def site() -> Iterator[Site]:
 
 @pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed here")
 def test_successive_counted_sends_never_repeat_a_page(site: Site, tmp_path: Path) -> None:
-    paths = [f"/{number}.jpg" for number in range(600)]
-    sender = Sender("row", site.url, Browsers(site.url, PAGES).traffic(paths), tmp_path)
+    lines = [f"GET /{number}.jpg HTTP/1.1\r\n" for number in range(600)]
+    sender = Sender("row", site.url, [lines, ["Host: site\r\n\r\n"]], tmp_path)
     turns = [sender.send(4, 200) for _ in range(3)]
     assert all(190 <= turn.requests <= 200 and not turn.failed for turn in turns)
     assert len(site.paths) == len(set(site.paths)) >= 570

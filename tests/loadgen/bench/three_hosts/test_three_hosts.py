@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 
 from loadgen.bench import table
-from loadgen.bench.driving import DriverFailed
-from loadgen.bench.three_hosts.host_loss import timed_request
+from loadgen.bench.peers import DriverFailed
+from loadgen.bench.three_hosts.stage import timed_request
 from loadgen.drill.lan import Lan
 from loadgen.drill.links import NotPossible
 
