@@ -1,7 +1,7 @@
 """`python -m loadgen`: flags in, text out, an exit code.
 
 What lives here: the flags of `run`, their checks, and which error ends with which code. What must not: the
-commands that work on reports (cli_reports) or run clusters (cli_scale), anything worth calling from Python
+commands that work on reports (cli_reports) or run clusters (scale), anything worth calling from Python
 (runner, demo).
 
 0 all requests succeeded, or with --fail-if: no threshold was crossed · 1 some failed, or the load could not
@@ -27,13 +27,25 @@ from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import grouped
 from dws.errors import ConfigError
 from dws.protocol.places import parse_place
-from loadgen.cli_reports import COMMANDS, OutputError, read_report, to_file, writable
-from loadgen.credentials import masked, masked_command
-from loadgen.http_requests import requests_of
+from loadgen.cli_reports import (
+    COMMANDS,
+    HTML_OPTION,
+    JSON_OPTION,
+    OutputError,
+    read_report,
+    to_file,
+    writable,
+)
+from loadgen.credentials import masked, masked_command, split_credentials
+from loadgen.http_access import Access
+from loadgen.http_requests import listed_origin, requests_of, whole_url
 from loadgen.pacing import parse_stages, parse_think
-from loadgen.plan import MIXED_UPLOAD_EVERY, THREADS_MAX, Plan, PlanError, when
+from loadgen.plan import MIXED_UPLOAD_EVERY, THREADS_MAX, Plan, PlanError, file_of, when
+from loadgen.reports.analysis import summarise
 from loadgen.reports.comparing import differences, shortcomings
-from loadgen.reports.report import Baseline, Report, ReportError, summarise
+from loadgen.reports.record import Baseline
+from loadgen.reports.report import Report, ReportError
+from loadgen.reports.text import to_text
 from loadgen.reports.thresholds import FIGURES, Threshold, ThresholdError, check, parse
 from loadgen.sizes import Count, Number, Seconds, SecondsUpTo, parse_size
 from loadgen.text_files import check_local
@@ -47,8 +59,19 @@ _DEFAULTS = Plan()
 _LATER: Final = {
     "bench": ("loadgen.bench.cli", "bench"),
     "drill": ("loadgen.drill.cli", "drill"),
-    "scale": ("loadgen.cli_scale", "scale_clusters"),
+    "scale": ("loadgen.scale", "scale_clusters"),
 }
+
+#: Flags of requests to any server, and those that say where pages come from, by their parameter.
+_OF_REQUESTS: Final = {
+    "listed": "--requests",
+    "method": "--method",
+    "headers": "--header",
+    "body": "--body",
+    "data": "--data",
+    "expect": "--expect",
+}
+_OF_PAGES: Final = {"names": "--names", "directory": "--from", "balancer": "--balancer"}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -360,19 +383,8 @@ def cli() -> None:
     type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     help="JSON report of an earlier run. The new report shows the speed-up relative to that run.",
 )
-@click.option(
-    "--json",
-    "json_path",
-    type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write the report to this file as JSON. With `-`, JSON goes to standard output and the text "
-    "report to standard error.",
-)
-@click.option(
-    "--html",
-    "html_path",
-    type=LocalPath(dir_okay=False, path_type=Path),
-    help="Write the report to this file as self-contained HTML with charts.",
-)
+@JSON_OPTION
+@HTML_OPTION
 @click.option(
     "--record-trace",
     "record",
@@ -406,10 +418,8 @@ def run(
     Thresholds for CI:                  run --fail-if 'p99>50ms' --fail-if 'failed>0'
     """
     from loadgen import runner
-    from loadgen.cli_http import is_any_server, url_and_access
     from loadgen.clients import RunError
     from loadgen.connecting import take_key
-    from loadgen.http_requests import listed_origin
     from loadgen.live import LiveTable
 
     if url and http:
@@ -429,8 +439,7 @@ def run(
     begin = when(start_at, datetime.now().astimezone()) if start_at else None
     thresholds = [parse(text) for text in fail_if]
     base = read_report(baseline) if baseline else None
-    for path in (json_path, html_path, record):
-        writable(path)
+    writable(json_path, html_path, record)
     try:
         if scenario:
             if data or expect:
@@ -490,16 +499,68 @@ def run(
     return _tell(report, json_path, html_path)
 
 
+def url_and_access(typed: str, cacert: Path | None, *, insecure: bool) -> tuple[str, Access]:
+    """The URL without its credentials, empty if none was typed, and what it takes to be served there."""
+    url, authorization = split_credentials(typed.strip())
+    if not url and (typed or cacert or insecure):
+        raise PlanError("credentials, -k and --cacert apply only to HTTP servers; give the server's URL")
+    access = Access(authorization, str(cacert or ""), insecure)
+    if cacert:
+        access.tls()  # a wrong file is told now, not by each client process
+    return url and whole_url(url), access
+
+
+def is_any_server(context: click.Context, url: str, timeout_s: float, access: Access | None = None) -> bool:
+    """Whether to ask for the URL as it stands. PlanError if flags say both, RunError if nobody answers."""
+    from loadgen import runner
+
+    requests, pages = _given(context, _OF_REQUESTS), _given(context, _OF_PAGES)
+    request, choice = context.params["request"], context.params["choice"]
+    if request != "download":
+        pages.append(f"--request {request}")
+    if file_of(choice):
+        pages.append(f"--choice {choice}")
+    if requests and not url:
+        raise PlanError(f"{requests[0]} applies only to HTTP servers; give the server's URL with --http URL")
+    if "?" in url:
+        requests.append("a URL with a query")
+    if requests and pages:
+        raise PlanError(
+            f"{requests[0]} (for plain HTTP requests) cannot be combined with {pages[0]} (for dws pages)"
+        )
+    if requests or pages or not url:
+        return bool(requests)
+    may_be_gateway = bool(context.params["http"])
+    if may_be_gateway and runner.leads_to_cluster(url, timeout_s, access or Access()):
+        return False
+    why = f"no dws gateway responds at {url}" if may_be_gateway else f"{url} is requested exactly as given"
+    for flag, is_given in (
+        (f"--choice {choice}", choice != "uniform"),
+        ("--files", context.params["files"] > 1 and _given(context, {"files": ""})),
+        ("--record-trace", context.params["record"]),
+    ):
+        if is_given:
+            raise PlanError(
+                f"{flag} needs a list of pages, but {why}; list the pages with --names FILE, or get them "
+                "from the cluster with --balancer"
+            )
+    return True
+
+
+def _given(context: click.Context, flags: dict[str, str]) -> list[str]:
+    return [
+        flag
+        for name, flag in flags.items()
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    ]
+
+
 def _staged(text: str, clients: int) -> dict[str, Any]:
     """The fields of a plan that stages settle; PlanError if a flag says one of them, too."""
     context = click.get_current_context()
-    for name, flag in (
-        ("duration_s", "--duration"),
-        ("count", "--count"),
-        ("threads", "--threads or --connections"),
-    ):
-        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise PlanError(f"--stages sets the number of users and the duration; remove {flag}")
+    settled = {"duration_s": "--duration", "count": "--count", "threads": "--threads or --connections"}
+    if given := _given(context, settled):
+        raise PlanError(f"--stages sets the number of users and the duration; remove {given[0]}")
     stages = parse_stages(text)
     users = max(stage.users for stage in stages)
     if not users:
@@ -579,8 +640,6 @@ def demo(html_path: Path, keys: bool) -> int:
 
 
 def _tell(report: Report, json_path: Path | None, html_path: Path | None) -> int:
-    from loadgen.reports.text import to_text
-
     to_stdout = str(json_path) == "-"
     click.echo(to_text(report), err=to_stdout)
     if report.prefix:

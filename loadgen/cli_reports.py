@@ -27,23 +27,24 @@ class OutputError(Exception):
 
 
 _FILE = LocalPath(exists=True, dir_okay=False, allow_dash=True, path_type=Path)
-_HTML = click.option(
+HTML_OPTION: Final = click.option(
     "--html",
     "html_path",
     type=LocalPath(dir_okay=False, path_type=Path),
-    help="Write the result to this file as self-contained HTML with charts.",
+    help="Write the report to this file as self-contained HTML with charts.",
 )
-_JSON = click.option(
+JSON_OPTION: Final = click.option(
     "--json",
     "json_path",
     type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write the result to this file as JSON, or to standard output with `-`.",
+    help="Write the report to this file as JSON. With `-`, JSON goes to standard output and the text "
+    "report to standard error.",
 )
 
 
 @click.command("show")
 @click.argument("report", type=_FILE)
-@_HTML
+@HTML_OPTION
 def show(report: Path, html_path: Path | None) -> int:
     """Print a JSON report as text, or convert it to HTML.
 
@@ -59,8 +60,8 @@ def show(report: Path, html_path: Path | None) -> int:
 
 @click.command("merge")
 @click.argument("reports", type=_FILE, nargs=-1, required=True, metavar="REPORT...")
-@_JSON
-@_HTML
+@JSON_OPTION
+@HTML_OPTION
 def merge_reports(reports: tuple[Path, ...], json_path: Path | None, html_path: Path | None) -> int:
     """Merge JSON reports from several hosts into one.
 
@@ -72,8 +73,7 @@ def merge_reports(reports: tuple[Path, ...], json_path: Path | None, html_path: 
     On each host:    run --start-at 12:00:00 --duration 30 --seed 1 --json a.json
     Then, on one:    merge a.json b.json --html both.html
     """
-    for path in (json_path, html_path):
-        writable(path)
+    writable(json_path, html_path)
     whole = merge([read_report(path) for path in reports], [path.name for path in reports])
     click.echo(to_text(whole), err=str(json_path) == "-")
     to_file(whole, json_path, html_path)
@@ -83,7 +83,7 @@ def merge_reports(reports: tuple[Path, ...], json_path: Path | None, html_path: 
 @click.command("compare")
 @click.argument("first", type=_FILE)
 @click.argument("second", type=_FILE)
-@_HTML
+@HTML_OPTION
 def compare_reports(first: Path, second: Path, html_path: Path | None) -> int:
     """Compare two JSON reports side by side.
 
@@ -128,27 +128,34 @@ def read_report(path: Path) -> Report:
         raise ReportError(f"{path}: {error}") from None
 
 
-def writable(path: Path | None) -> None:
+def writable(*paths: Path | None) -> None:
     """Say before the work, not after it, that a file could not be written."""
-    if path is None or str(path) == "-":
-        return
-    directory = path.absolute().parent
-    if not directory.is_dir():
-        raise ReportError(f"cannot write {path}: its directory does not exist")
-    if not os.access(path if path.exists() else directory, os.W_OK):
-        raise ReportError(f"cannot write {path}: permission denied")
+    for path in paths:
+        if path is None or str(path) == "-":
+            continue
+        directory = path.absolute().parent
+        if not directory.is_dir():
+            raise ReportError(f"cannot write {path}: its directory does not exist")
+        if not os.access(path if path.exists() else directory, os.W_OK):
+            raise ReportError(f"cannot write {path}: permission denied")
 
 
 def to_file(report: Report, json_path: Path | None, html_path: Path | None) -> None:
     """Write what was asked for."""
-    if str(json_path) == "-":
-        click.echo(to_json(report), nl=False)
-    elif json_path:
-        write(json_path, to_json(report))
+    if json_path:
+        write_json(json_path, to_json(report))
     if html_path:
         from loadgen.reports.html_report import to_html
 
         write(html_path, to_html(report).encode())
+
+
+def write_json(path: Path, data: bytes) -> None:
+    """Write to a file, or to standard output if the path is `-`."""
+    if str(path) == "-":
+        click.echo(data, nl=False)
+    else:
+        write(path, data)
 
 
 def write(path: Path, data: bytes) -> None:

@@ -6,23 +6,27 @@ shapes that a report is made of (measured).
 Memory does not grow with the number of requests: latencies are histograms, failures one for each kind.
 """
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from loadgen.credentials import masked
 from loadgen.failure_labels import message_of
 from loadgen.histogram import Histogram, merged
 from loadgen.http_connections import Dropped
-from loadgen.measured import Failure, Tally, merge_failures
+from loadgen.measured import Drops, Failure, Tally, UrlResult, merge_failures
 from loadgen.plan import Kind
 from loadgen.scenarios import Done
-from loadgen.series import Slice
-from loadgen.shared import Shared
+from loadgen.shared import Shared, Slice
 
 _TEXT_MAX: Final = 300
 #: Kinds of failure; those beyond count as one. A service may put anything into an exception's `kind`.
 _KINDS_MAX: Final = 100
 _OTHERS: Final = "others"
+
+#: The number of URLs that are counted separately. Each needs two histograms and a row in the report.
+URLS_MAX: Final = 100
+OTHER_URLS: Final = "other URLs"
 
 
 class Measured:
@@ -132,3 +136,36 @@ class Counts:
 def one_line(error: Exception) -> str:
     """What an exception says, on one line of bounded length; its label if that is nothing."""
     return masked(" ".join(message_of(error).split()))[:_TEXT_MAX]
+
+
+def most_frequent(urls: Counter[str]) -> list[str]:
+    """Return the URLs that get their own row, in their original order."""
+    chosen = {url for url, _ in urls.most_common(URLS_MAX)}
+    return [url for url in urls if url in chosen]
+
+
+class UrlCounter(Measured):
+    """The counts of one URL."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.drops = Drops()
+
+
+class UrlCounts(dict[str, UrlCounter]):
+    """A counter for each of the most frequent URLs of a `--requests` file. All other URLs share one counter.
+
+    A URL is a method and a path as the file has them: secrets are masked, and placeholders are not filled.
+    """
+
+    def __init__(self, urls: Iterable[str]) -> None:
+        super().__init__((url, UrlCounter()) for url in [*most_frequent(Counter(urls)), OTHER_URLS])
+
+    def __missing__(self, url: str) -> UrlCounter:
+        return self[OTHER_URLS]
+
+    def results(self) -> list[UrlResult]:
+        """Return the final counts. URLs that were not requested are included to preserve the file's order."""
+        for counter in self.values():
+            counter.turn()
+        return [UrlResult(url, tally_of([counter]), counter.drops) for url, counter in self.items()]

@@ -39,12 +39,19 @@ from loadgen.connecting import connect, own_cluster
 from loadgen.failure_labels import message_of
 from loadgen.live import LiveTable
 from loadgen.plan import Plan, PlanError, in_order_of_popularity
-from loadgen.reports.analysis import even
+from loadgen.reports.analysis import Summary, even, summarise
 from loadgen.reports.html_report import to_html
-from loadgen.reports.report import Check, Report, Summary, summarise
-from loadgen.reports.slowdown import slowdown_charts, slowdown_checks, slowdown_table
+from loadgen.reports.record import Check
+from loadgen.reports.report import Report
 from loadgen.reports.text import table, to_text
-from loadgen.slowdown import Schedule, Slowdown, run_slowdown
+from loadgen.slowdown import (
+    Schedule,
+    Slowdown,
+    run_slowdown,
+    slowdown_charts,
+    slowdown_checks,
+    slowdown_table,
+)
 from patterns.zeromq import interrupts
 
 #: What the cluster should reach: requests a minute by each client, and the busiest server over the mean.

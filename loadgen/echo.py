@@ -26,7 +26,8 @@ import zmq
 
 from loadgen.clients import RunError, environment
 from loadgen.plan import Plan, PlanError
-from loadgen.reports.report import Report, summarise
+from loadgen.reports.analysis import summarise
+from loadgen.reports.report import Report
 from loadgen.runner import run_scenario
 
 #: Of the bare loop's rate, at least.

@@ -20,8 +20,7 @@ from httptools import HttpParserError, HttpResponseParser
 from loadgen.expectations import Search
 from loadgen.failure_labels import message_of
 from loadgen.http_access import ANONYMOUS, Access
-from loadgen.http_messages import Message
-from loadgen.http_requests import HttpRequests, requests_of
+from loadgen.http_requests import HttpRequests, Message, requests_of
 from loadgen.measured import Drops
 
 _PART_BYTES: Final = 1 << 18

@@ -17,12 +17,11 @@ from math import inf
 from typing import Final
 
 from dws.errors import Unreachable
-from loadgen.counting import Counts, Measured
+from loadgen.counting import Counts, Measured, UrlCounts
 from loadgen.expectations import Unexpected
 from loadgen.http_access import no_answer
 from loadgen.http_connections import Connection, Dropped, Server
-from loadgen.http_messages import Messages
-from loadgen.http_requests import HttpRequests
+from loadgen.http_requests import HttpRequests, Messages
 from loadgen.http_scenario import HttpError
 from loadgen.measured import Drops
 from loadgen.pacing import User
@@ -31,7 +30,6 @@ from loadgen.plan import Plan
 from loadgen.scenarios import Done, NotSent, Scenario
 from loadgen.shared import NAP_S, Shared
 from loadgen.talk import Work
-from loadgen.url_counts import UrlCounts
 
 _KIND: Final = "download"
 

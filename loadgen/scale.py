@@ -1,25 +1,30 @@
-"""`dws-loadgen scale`: clusters of more and more web servers on this machine, each under the same load.
+"""`dws-loadgen scale`: clusters of more and more web servers on this machine, each under the same load."""
 
-What lives here: starting each cluster, storing the same pages, running the same plan. What must not: how a
-cluster is run (dws.supervisor.supervisor), what is concluded (scaling).
-"""
-
+import shlex
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from typing import Final
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import click
 
 import dws
+from dws.errors import DwsError
 from dws.primitives.grouping import grouped
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_BYTES
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
+from loadgen.cli_reports import HTML_OPTION, JSON_OPTION, OutputError, writable, write, write_json
+from loadgen.clients import RunError
 from loadgen.connecting import connect, own_cluster
 from loadgen.plan import Plan, PlanError, file_of, filling, in_order_of_popularity, made_up
 from loadgen.reports.report import Report
-from loadgen.reports.scaling import Scaling, compared, step_of
+from loadgen.reports.scaling import Scaling, compared, step_of, to_html, to_json, to_text
 from loadgen.resources import machine
+from loadgen.sizes import parse_size
 from patterns.zeromq import interrupts
 
 WEBSERVERS_MAX: Final = 64
@@ -102,3 +107,69 @@ def _store(endpoint: str, plan: Plan, pages: int, page_bytes: int) -> list[str]:
             interrupts.check()
             client.put({names[number]: made_up(number, page_bytes, base) for number in batch})
     return in_order_of_popularity(names, plan.seed)
+
+
+@click.command("scale")
+@click.option(
+    "--webservers", default="1,2,4,8", show_default=True, help="Cluster sizes to test, in web servers."
+)
+@click.option(
+    "--pages", type=int, default=2000, show_default=True, help="Number of pages to generate and read."
+)
+@click.option("--size", default="4KiB", show_default=True, help="Size of each page.")
+@click.option(
+    "--duration",
+    "duration_s",
+    type=float,
+    default=10.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Duration of the load test on each cluster.",
+)
+@click.option(
+    "--warmup",
+    "warmup_s",
+    type=float,
+    default=2.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Run the same load for this long before measuring starts.",
+)
+@click.option("--clients", type=int, default=2, show_default=True, help="Number of client processes.")
+@click.option("--threads", type=int, default=4, show_default=True, help="Threads per client.")
+@click.option("--files", type=int, default=10, show_default=True, help="Pages per request.")
+@click.option("--choice", default="uniform", show_default=True, metavar="uniform|zipf:S")
+@click.option("--seed", type=int, default=1, show_default=True)
+@JSON_OPTION
+@HTML_OPTION
+def scale_clusters(
+    webservers: str, pages: int, size: str, json_path: Path | None, html_path: Path | None, **flags: Any
+) -> int:  # fmt: skip
+    """Measure how throughput scales with more web servers.
+
+    Runs the same load on clusters of increasing size, and reports speed-up and efficiency.
+    Each cluster runs on this machine, on free ports, in a temporary directory. A cluster
+    of one server keeps one copy of each page; larger clusters keep two. The report shows
+    the number of CPU cores, because more servers cannot help once all cores are busy.
+
+    \b
+    scale --webservers 1,2,4 --duration 5 --html scale.html
+    """
+    writable(json_path, html_path)
+    plan = Plan(**flags, count=None)
+    counts = parse_webservers(webservers)
+    try:
+        found = scale(counts, plan, pages, parse_size(size), partial(click.echo, err=True))
+    except (RunError, DwsError) as error:
+        raise OutputError(str(error)) from error
+    found.command = list(click.get_current_context().obj or [])
+    to_stdout = str(json_path) == "-"
+    click.echo(to_text(found), err=to_stdout)
+    click.echo(f"\nTo reproduce: {shlex.join(found.command)}", err=to_stdout)
+    if json_path:
+        write_json(json_path, to_json(found))
+    if html_path:
+        write(html_path, to_html(found).encode())
+    if found.interrupted:
+        return 130
+    return 1 if any(step.failed for step in found.steps) else 0

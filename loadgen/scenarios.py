@@ -7,11 +7,12 @@ To load something other than pages, write another Scenario; the rest stays.
 """
 
 import threading
+import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, Final
 
 import zmq
 from msgspec import Struct
@@ -20,7 +21,27 @@ import dws
 from loadgen.connecting import connect
 from loadgen.plan import WARM, Kind, chooser, filling, in_turn, made_up, upload_name
 from loadgen.talk import Work
-from loadgen.thinking import THINKING
+
+
+class Thinking(threading.local):
+    """Each thread's waits within requests, which are no part of a response time.
+
+    They are not kept in the scenario, whose `__init__` and attributes are its author's. A thread of load
+    gives this the plan's seed, and a sleep that ends when the run is stopped.
+    """
+
+    def __init__(self) -> None:
+        self.total_s = 0.0
+        self.drawn = Random()
+        self.sleep: Callable[[float], object] = time.sleep
+
+    def wait(self, least_s: float, most_s: float) -> None:
+        began_s = time.monotonic()
+        self.sleep(self.drawn.uniform(least_s, most_s))
+        self.total_s += time.monotonic() - began_s
+
+
+THINKING: Final = Thinking()
 
 
 class Done(Struct, gc=False):

@@ -26,7 +26,6 @@ import msgspec
 import zmq
 
 from loadgen.counting import one_line, tally_of
-from loadgen.hangs import HangWatch, Verdict
 from loadgen.histogram import Histogram, merged
 from loadgen.http_loop import open_load
 from loadgen.http_scenario import open_http
@@ -35,7 +34,7 @@ from loadgen.plan import Kind
 from loadgen.scenarios import OneClient, Scenario, Turns, open_pages
 from loadgen.shared import NAP_S, Shared
 from loadgen.talk import Fault, Finished, Lines, Progress, Ready, Said, Work
-from loadgen.threads import LoadThread
+from loadgen.threads import HangWatch, LoadThread, Verdict
 from patterns.zeromq.process import prepare_process
 
 #: How long a thread that was woken waits for one that computes, at most; Python's own is 5 ms.

@@ -14,7 +14,7 @@ import msgspec
 
 from dws.cli.local_path import LocalPath
 from loadgen.bench.table import ALL, EVERYDAY, GROUPS, MANY_FILES, chosen
-from loadgen.cli_reports import OutputError, writable, write
+from loadgen.cli_reports import HTML_OPTION, JSON_OPTION, OutputError, writable, write, write_json
 
 _DATA_HELP: Final = (
     "Create the temporary data directory under this directory.  [default: the system's temporary directory]"
@@ -94,19 +94,8 @@ Exit codes:
     type=click.IntRange(100),
     help="The number of files that the group `many-files` stores.  [default: 2000000]",
 )
-@click.option(
-    "--json",
-    "json_path",
-    type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write the results to this file as JSON. With `-`, JSON goes to standard output and the text "
-    "report to standard error.",
-)
-@click.option(
-    "--html",
-    "html_path",
-    type=LocalPath(dir_okay=False, path_type=Path),
-    help="Write the results to this file as self-contained HTML with charts.",
-)
+@JSON_OPTION
+@HTML_OPTION
 def bench(
     rounds: int, seconds: float, only: tuple[str, ...], small: bool, show_unbelieved: bool, data: Path | None,
     site: Path | None, seed: int, files: int | None, json_path: Path | None,
@@ -133,8 +122,7 @@ def bench(
         raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
     if files and not MANY_FILES.keys() & wanted:
         raise click.UsageError("--files needs `--only many-files`")
-    for path in (json_path, html_path):
-        writable(path)
+    writable(json_path, html_path)
     options = Options(
         keys=wanted, rounds=rounds, seconds=seconds, small=small, show_unbelieved=show_unbelieved, data=data,
         site=site, seed=seed, files=files,
@@ -144,13 +132,9 @@ def bench(
         result = measure(options, command, lambda line: click.echo(line, err=True))
     except OSError as error:
         raise OutputError(f"cannot run the benchmark: {error}") from error
-    to_stdout = str(json_path) == "-"
-    click.echo(to_text(result), err=to_stdout)
-    made = msgspec.json.format(msgspec.json.encode(result), indent=1) + b"\n"
-    if to_stdout:
-        click.echo(made, nl=False)
-    elif json_path:
-        write(json_path, made)
+    click.echo(to_text(result), err=str(json_path) == "-")
+    if json_path:
+        write_json(json_path, msgspec.json.format(msgspec.json.encode(result), indent=1) + b"\n")
     if html_path:
         write(html_path, to_html(result).encode())
     return exit_code(result)

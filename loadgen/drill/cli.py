@@ -21,13 +21,13 @@ from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
 from dws.settings.resolution import Settings
 from dws.supervisor.options import BALANCERS_MOST
-from loadgen.cli_reports import OutputError, writable, write
+from loadgen.cli_reports import JSON_OPTION, OutputError, writable, write_json
 from loadgen.drill.agent_faults import HOST_FAULTS
 from loadgen.drill.bodies import HEAD_BYTES
 from loadgen.drill.faults import FAULTS, HOSTS_LAYOUT, LAYOUTS, NODES_LAYOUT
 from loadgen.drill.hosts_cluster import HostsCluster
-from loadgen.drill.line_cluster import LineCluster
-from loadgen.drill.regions_cluster import RegionsCluster
+from loadgen.drill.line_faults import LineCluster
+from loadgen.drill.region_faults import RegionsCluster
 from loadgen.plan import PlanError
 from loadgen.sizes import Seconds, SecondsUpTo, parse_size
 
@@ -203,13 +203,7 @@ Exit codes:
     metavar="DIR",
     help="If the drill fails, copy the nodes' data directories here.",
 )
-@click.option(
-    "--json",
-    "json_path",
-    type=LocalPath(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write the report to this file as JSON. With `-`, JSON goes to standard output and the text "
-    "report to standard error.",
-)
+@JSON_OPTION
 def drill(
     fault: str, rounds: int | None, minutes: float | None, seed: int | None, seconds: float,
     webservers: int | None, balancers: int | None, pages: int, size: str, large: str, threads: int,
@@ -266,11 +260,9 @@ def drill(
         click.echo(f"dws-loadgen: error: cannot run the drill: {error}", err=True)
         return NOT_RUN
     say("\n" + to_text(report))
-    if to_stdout:
-        click.echo(to_json(report), nl=False)
-    elif json_path:
+    if json_path:
         try:
-            write(json_path, to_json(report))
+            write_json(json_path, to_json(report))
         except OutputError as error:
             click.echo(f"dws-loadgen: error: {error}", err=True)
             return NOT_RUN

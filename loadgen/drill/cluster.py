@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Final, Self
 
 import psutil
 
@@ -33,8 +33,8 @@ from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER
 from dws.supervisor.options import BALANCER_PORTS, balancer_name, config_flags
 from loadgen.drill.agent_process import await_started
 from loadgen.drill.disks import SmallDisk
-from loadgen.drill.line import BACK, FORWARD
 from loadgen.drill.links import Links, NotPossible
+from loadgen.drill.relay import BACK, FORWARD
 from patterns.zeromq import interrupts
 
 _NETWORKS: Final = {WEBSERVER: 77, BALANCER: 78}
@@ -279,8 +279,3 @@ def to_etcd(balancer: str) -> str:
 def _address(role: str, number: int) -> str:
     """Of the whole 127.0.0.0/8 every address is this machine."""
     return f"127.{_NETWORKS[role]}.{number // 250}.{number % 250 + 1}"
-
-
-def settings_text(config: Config) -> list[Any]:
-    """What differs from the defaults, as KEY=VALUE."""
-    return config_flags(config)[1::2]

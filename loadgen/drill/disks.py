@@ -10,7 +10,6 @@ import os
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self
 
 import lmdb
@@ -38,9 +37,7 @@ class StalledDisk:
         self._transaction = self._environment.begin(write=True)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._transaction.abort()
         self._environment.close()
 

@@ -21,8 +21,9 @@ from dws.errors import DwsError
 from dws.protocol.config import Config
 from dws.protocol.limits import MIB
 from dws.supervisor.etcd_members import check_installed
+from dws.supervisor.options import config_flags
 from loadgen.connecting import own_cluster
-from loadgen.drill.cluster import DrillCluster, settings_text
+from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
 from loadgen.drill.faults import LAYOUTS, NODES_LAYOUT
 from loadgen.drill.readback import PROBLEMS_KEPT, read_back
@@ -71,9 +72,10 @@ def run(options: DrillOptions, command: list[str], say: Callable[[str], None]) -
     shape = msgspec.structs.replace(shape, rest_s=max(fault.rest_s, options.shape.rest_s))
     if options.balancers > 1:
         shape = msgspec.structs.replace(shape, newcomers=_NEWCOMERS)
+    settings = config_flags(options.config)[1::2]  # KEY=VALUE, without each --set
     report = DrillReport(
         options.fault, options.seed, command, options.webservers, shape.pages, shape.page_bytes,
-        shape.threads, settings_text(options.config), len(os.sched_getaffinity(0)), options.balancers,
+        shape.threads, settings, len(os.sched_getaffinity(0)), options.balancers,
         layout=options.layout,
     )  # fmt: skip
     with ExitStack() as stack:

@@ -24,23 +24,69 @@ from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.disks import StalledDisk, damage
 from loadgen.drill.fault import Fault
 from loadgen.drill.gateway_faults import GatewayFails
-from loadgen.drill.host_faults import HostOff
+from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.leader_faults import LeaderGone, LeadersHostGone, LeaderSplit
-from loadgen.drill.line import BACK, FORWARD
 from loadgen.drill.line_faults import Line
 from loadgen.drill.links import NotPossible
 from loadgen.drill.pair_faults import PairCut
 from loadgen.drill.region_faults import RegionLost
+from loadgen.drill.relay import BACK, FORWARD
 from loadgen.drill.report import time_text
 from loadgen.drill.stage import SILENT_ROUTED_S, WITHIN_S, Stage
+from loadgen.drill.visitors import BROWSER_BODY, BROWSER_PAGE, Browser, Visitor
 from loadgen.drill.watch import NotObserved, server_of, state_of
-from loadgen.drill.workload import READ, WRITE, Shape, Workload
+from loadgen.drill.workload import READ, VISIT, WRITE, Shape, Workload
 
+_VISITORS: Final = 2
 _DAMAGED_PAGES: Final = 20
 _ROT_BYTES: Final = 20_000
 _ROT_BATCH: Final = 5
 _FREE_ENOUGH: Final = MIB
 _SMALL_DISK_BYTES: Final = GIB
+
+
+class HostOff(Fault):
+    title = "one of three hosts, each with etcd, balancer, web server and gateway, is switched off"
+    cluster = HostsCluster
+    _cluster: HostsCluster
+    balancers_least = 3
+    #: Slow enough for a history of some hours.
+    rest_s = 0.1
+
+    def preload(self, workload: Workload, endpoint: str) -> None:
+        """Clients that read by HTTP come with the load."""
+        cluster = self._cluster
+
+        def urls() -> dict[str, float]:
+            return cluster.urls
+
+        for _ in range(_VISITORS):
+            self.resources.enter_context(Visitor(workload, urls))
+        if Browser.is_there():
+            with connect(endpoint) as client:
+                client.put({BROWSER_PAGE: BROWSER_BODY})
+            browser = Browser(workload, urls, cluster.directory / "browser")
+            self.resources.callback(browser.close)
+            workload.jobs.append(browser.reload)
+
+    def play(self, stage: Stage) -> None:
+        """Each in turn; every second time round it stays off until its pages have their copies elsewhere."""
+        cluster = self._cluster
+        turn, before = divmod(stage.round.number - 1, len(cluster.hosts))
+        number = 1 + before
+        leads = stage.leader() in cluster.hosts[number]
+        stage.strike(f"host {number} is switched off" + (" (it runs the leader)" if leads else ""))
+        cluster.switch_off(number)
+        stage.struck()
+        stage.await_service(VISIT)
+        stage.await_requests("without that host")
+        if turn % 2:
+            stage.await_repaired(goal=False)
+        began = stage.workload.now()
+        cluster.switch_on(number)
+        stage.await_alive(began)
+        cluster.open(number)
+        stage.await_repaired(goal=False)
 
 
 class Kill(Fault):
@@ -179,7 +225,7 @@ class Corrupt(Fault):
             raise NotObserved("no web server stores a page that the clients read")
         name = stage.rng.choice(holders)
         pages = steady[name][:_DAMAGED_PAGES]
-        before = self._damaged(stage, name)
+        before = self._count(stage.status(), name)
         stage.strike(f"{len(pages)} pages are corrupted on {name}")
         self._damage(stage, name, pages)
         self._read(stage, pages)
@@ -272,9 +318,6 @@ class Corrupt(Fault):
             for name, data in client.get_many(pages).items():
                 if data != body(name, initial[name], len(data)):
                     stage.round.problems.append(f"{name} was returned with wrong content")
-
-    def _damaged(self, stage: Stage, name: str) -> int:
-        return self._count(stage.status(), name)
 
     def _count_but(self, told: ClusterStatus, name: str) -> int:
         return sum(server.damaged for server in told.servers if server.name != name)

@@ -1,8 +1,5 @@
 """Pages that take some seconds each, over lines from 64 KB/s to 100 MB/s, up to 300 ms away.
 
-What lives here: which lines, and what goes over each. What must not: the network (line_cluster.py), and the
-bounds (transfers.py).
-
 Nothing else is on the line meanwhile, so the figures are the product's own. What is late is given some more
 time than it may have, and then up, so that the other figures come all the same.
 """
@@ -12,26 +9,42 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
-from typing import Final
+from pathlib import Path
+from typing import Any, Final
 from urllib.parse import urlsplit
+
+import psutil
 
 from dws.protocol.limits import GET_MAX_BYTES
 from dws.protocol.messages import ALIVE, DEAD
 from dws.supervisor.node_group import GATEWAY, WEBSERVER
 from loadgen.connecting import connect
+from loadgen.drill import namespaces
+from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
-from loadgen.drill.line import BACK, FORWARD
-from loadgen.drill.line_cluster import COPIES_MOST, LineCluster
-from loadgen.drill.meter import Meter
-from loadgen.drill.relay import Relay
+from loadgen.drill.relay import BACK, FORWARD, QUEUE_S, Relay
 from loadgen.drill.stage import WITHIN_S, Stage
-from loadgen.drill.transfers import Transfer, uneven
+from loadgen.drill.transfers import LATER_MOST_S, SILENT_MOST_S, Transfer, uneven
 from loadgen.drill.watch import NotObserved, server_of, state_of
 from patterns.zeromq import interrupts
+
+COPIES_MOST: Final = 3
+#: Ports that programs there are given, so that they are free here as well.
+_PORTS_THERE: Final = "20000 29999"
+_SEND_LEAST_BYTES: Final = 1 << 16
+_SEND_MOST_BYTES: Final = 1 << 22
+
+#: A transfer that takes so many times what the line needs is not waited for.
+_PATIENCE: Final = 3
+_BEGINS_WITHIN_S: Final = 30.0
+#: Less is no part of a page, but what connections say that stand idle.
+_PROGRESS_BYTES: Final = 1000
 
 #: Bytes a second each way, and seconds there and back.
 RATES: Final = (64_000, 4_000_000, 300_000, 100_000_000, 1_000_000, 20_000_000)
@@ -49,6 +62,135 @@ _BEGUN_BYTES: Final = 8192
 _FAR: Final = "web-far"
 _GATEWAY: Final = "gateway-far"
 _GIVEN_UP: Final = "did not finish in time and was aborted"
+
+
+class LineCluster(DrillCluster):
+    """A cluster in a network of its own, which another network reaches only over a slow line.
+
+    Until it is closed this thread is in that network. The far network is a namespace with loopback, where the
+    cluster's ports are found at the same address and port, so programs there need no settings for it. There
+    are as many web servers as a page can have copies: one more, far away, is then where a lost copy goes.
+    """
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.webservers = [f"web-{number}" for number in range(1, COPIES_MOST + 1)]
+
+    def _start_all(self) -> None:
+        self._resources.enter_context(namespaces.isolated())
+        super()._start_all()
+
+    @contextmanager
+    def far(self, bytes_s: float, round_trip_s: float) -> Iterator[Relay]:
+        """Make the far network, from which everything that listens now is reached, and yield its line.
+
+        FORWARD leads from there to here. The nodes that were started there are killed at the end.
+        """
+        before = [*self.nodes]
+        with ExitStack() as stack:
+            self._far = namespaces.new()
+            stack.callback(os.close, self._far)
+            self._line = stack.enter_context(Relay(bytes_s, round_trip_s))
+            stack.callback(lambda: self.kill_there(*(name for name in self.nodes if name not in before)))
+            _limit_send_buffers(bytes_s, round_trip_s)
+            with self.there():
+                _limit_send_buffers(bytes_s, round_trip_s)
+                Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(_PORTS_THERE)
+            sockets = psutil.net_connections("tcp")
+            self.show_there({each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN})
+            yield self._line
+
+    def there(self) -> AbstractContextManager[None]:
+        """What is started within runs in the far network."""
+        return namespaces.within(self._far)
+
+    def show_there(self, ports: Iterable[int]) -> None:
+        """What listens here at these ports is found there."""
+        with self.there():
+            for port in ports:
+                self._line.listen((_HOST, port), (_HOST, port))
+
+    def start_there(self, role: str, name: str) -> str:
+        """A web server or gateway; its endpoint."""
+        arguments = [role, "--name", name, "--port", "0", "--balancer", self.endpoint]
+        self._add(name, arguments + (["--mode", "proxy"] if role == GATEWAY else []))
+        with self.there():
+            self.start(name)
+            ports = self.ports(name)
+        if role == WEBSERVER:
+            for port in ports:
+                self._line.listen((_HOST, port), (_HOST, port), BACK, self.there)
+        return self.nodes[name].endpoint
+
+    def kill_there(self, *names: str) -> None:
+        """For good."""
+        self.kill(*names)
+        for name in names:
+            del self.nodes[name]
+
+
+def _limit_send_buffers(bytes_s: float, round_trip_s: float) -> None:
+    """Have the programs of this thread's namespace buffer no more than TCP would for such a line: over
+    loopback it would take in megabytes."""
+    on_the_way = 2 * bytes_s * (round_trip_s + QUEUE_S)
+    most = int(max(_SEND_LEAST_BYTES, min(_SEND_MOST_BYTES, on_the_way)))
+    Path("/proc/sys/net/ipv4/tcp_wmem").write_text(f"4096 16384 {most}")
+
+
+class Meter:
+    """Times a page's way over an emulated line, from its first bytes: a program's start does not count.
+
+    way: the page's. begun_bytes: so many pass beside it before it begins. patience_s: since it began.
+    slower: as in Transfer.problems."""
+
+    def __init__(
+        self, line: Relay, way: str, size_bytes: int, bytes_s: float, begun_bytes: int = 0,
+        slower: float = 1.0,
+    ) -> None:  # fmt: skip
+        self._line = line
+        self._way = way
+        self._size_bytes = size_bytes
+        self._needed_s = size_bytes / bytes_s
+        self._begun_bytes = begun_bytes
+        self.patience_s = slower * (_PATIENCE * self._needed_s + LATER_MOST_S + SILENT_MOST_S)
+        self._before = line.passed_bytes(way)
+        self._created = self._progress_at = time.monotonic()
+        self._began = 0.0
+        self._passed = self._progress = 0
+        self._hung = False
+        self._silent_s = 0.0
+
+    def look(self) -> int:
+        """How many bytes have passed. To be called often."""
+        self._passed = self._line.passed_bytes(self._way) - self._before
+        now = time.monotonic()
+        if not self._began and self._passed > self._begun_bytes:
+            self._began = now
+        if self._passed >= self._progress + _PROGRESS_BYTES:
+            self._progress, self._progress_at = self._passed, now
+        elif self._hung:
+            self._silent_s = max(self._silent_s, now - self._progress_at)
+        return self._passed
+
+    def begin(self) -> None:
+        """Without waiting for the first bytes."""
+        self._began = time.monotonic()
+
+    def hangs(self) -> None:
+        """A holder does, from now on."""
+        self._hung = True
+
+    def is_too_late(self) -> bool:
+        since, within_s = (self._began, self.patience_s) if self._began else (self._created, _BEGINS_WITHIN_S)
+        return time.monotonic() > since + within_s
+
+    def transfer(self, what: str, error: str = "") -> Transfer:
+        """It has ended."""
+        took_s = time.monotonic() - (self._began or self._created)
+        return Transfer(
+            what=what, size_bytes=self._size_bytes, needed_s=self._needed_s, took_s=took_s,
+            line_bytes=self.look(), hung=self._hung, silent_s=self._silent_s, error=error,
+        )  # fmt: skip
 
 
 class Line(Fault):

@@ -3,8 +3,7 @@
 from collections.abc import Iterable
 
 from dws.errors import DwsError
-from loadgen.drill.line import BACK, FORWARD
-from loadgen.drill.relay import Relay
+from loadgen.drill.relay import BACK, FORWARD, Relay
 
 
 class NotPossible(DwsError):

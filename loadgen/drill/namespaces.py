@@ -1,6 +1,6 @@
 """Network namespaces of Linux: making one, and being in it for a while.
 
-What lives here: both, which take root. What must not: what connects them (lan.py, line_cluster.py).
+What lives here: both, which take root. What must not: what connects them (lan.py, line_faults.py).
 
 None has a name or a file outside: the kernel removes it when its descriptor is closed and the last process in
 it has ended.

@@ -8,6 +8,7 @@ A client is content with one good copy. Here each server that the balancer names
 
 import random
 import time
+from contextlib import closing
 from typing import Any, Final
 
 from blake3 import blake3
@@ -136,11 +137,8 @@ def _look(endpoint: str, workload: Workload, found: ReadBack, copies: int) -> No
             interrupts.check()
             workload.get(client, [name], random.Random(), "read-back")
     found.problems += [f"reading back failed: {error}" for error in workload.mark().errors]
-    reader = Reader(endpoint)
-    try:
+    with closing(Reader(endpoint)) as reader:
         _compare(reader, [name for name in names if name in there], workload, found, copies)
-    finally:
-        reader.close()
 
 
 def _compare(reader: Reader, names: list[str], workload: Workload, found: ReadBack, copies: int) -> None:

@@ -1,28 +1,41 @@
 """One of two regions is lost, and comes back.
 
-What lives here: the fault, and what is judged at each step of it. What must not: what runs where
-(regions_cluster.py), and how copies are counted (census.py).
-
 Clients are in both regions. Those that are cut off with theirs may wait and fail, but what they are told goes
 into the same history. No request of any other may fail.
 """
 
 import time
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from contextlib import closing
 from functools import partial
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
 from dws.errors import NotFound
+from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES
 from dws.protocol.messages import DEAD, JOINING, ClusterStatus
-from loadgen.drill import census
+from dws.supervisor.node_group import ETCD, GATEWAY
+from loadgen.connecting import connect
 from loadgen.drill.fault import Fault
-from loadgen.drill.regions_cluster import CLIENTS, HOSTS, NORTH, ROUND_TRIP_S, SOUTH, RegionsCluster
+from loadgen.drill.hosts_cluster import HostsCluster, url_of
+from loadgen.drill.readback import Reader
 from loadgen.drill.report import time_text
 from loadgen.drill.stage import WITHIN_S, Stage, is_repaired
 from loadgen.drill.visitors import Visitor
 from loadgen.drill.watch import NotObserved, state_of
 from loadgen.drill.workload import VISIT, WRITE, Shape, Tally, Workload
+from patterns.zeromq import interrupts
+
+NORTH: Final = "north"
+SOUTH: Final = "south"
+ROUND_TRIP_S: Final = 0.04
+#: The hosts of each region that have nodes, and the one of its clients.
+HOSTS: Final = {NORTH: (1, 2), SOUTH: (3,)}
+CLIENTS: Final = {NORTH: 5, SOUTH: 6}
+_THIRD_PLACE: Final = 4
+_REGION_OF: Final = {host: region for region in HOSTS for host in (*HOSTS[region], CLIENTS[region])}
 
 #: (region, whether it is cut off rather than switched off). A region that goes twice running leads the first
 #: time only, so these have each way with the leader and without.
@@ -33,6 +46,98 @@ _TURNS: Final = (
 #: For so long before the fault it is counted where pages are read.
 _CALM_S: Final = 5.0
 _UPLOADS: Final = 40
+
+
+class RegionsCluster(HostsCluster):
+    """Two regions, of which either may go, and a third place with a member of etcd and the drill itself.
+
+    Each region has two web servers, so that it can take uploads alone: in the north on two hosts, in the
+    south on one. Its clients have a host of their own, which is never switched off.
+    """
+
+    sites = _REGION_OF
+    round_trip_s = ROUND_TRIP_S
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        first, second, third = self.balancers
+        self.hosts = {
+            1: [f"{ETCD}-1", first, "web-1", f"{GATEWAY}-1"],
+            2: [second, "web-2"],
+            3: [f"{ETCD}-2", third, "web-3", "web-4", f"{GATEWAY}-2"],
+            _THIRD_PLACE: [f"{ETCD}-3"],
+            **{host: [] for host in CLIENTS.values()},
+        }
+        self.webservers = ["web-1", "web-2", "web-3", "web-4"]
+
+    def region_of(self, name: str) -> str:
+        """Of a balancer, web server or gateway."""
+        return _REGION_OF[self.host_of(name)]
+
+    def urls_for(self, region: str) -> dict[str, float]:
+        """Where its visitors are sent: to its own gateway, unless that is switched off."""
+        urls = self.urls
+        return {url: urls[url] for url in map(url_of, HOSTS[region]) if url in urls} or urls
+
+
+class Census(NamedTuple):
+    """Pages: by their live copies; with too few, but one; with enough, which are all in one region."""
+
+    none: int
+    one: int
+    two: int
+    more: int
+    missing: int
+    too_near: int
+
+    def __str__(self) -> str:
+        copies = f"{self.none}/{self.one}/{self.two}/{self.more}"
+        return (
+            f"{copies} pages with 0/1/2/3+ copies, {self.missing} to repair, {self.too_near} in only one "
+            "region"
+        )
+
+    def is_between(self, before: "Census", after: "Census") -> bool:
+        """Counting takes time, in which copies come and go. Where none did, all three must be the same."""
+        return all(min(ends) <= own <= max(ends) for own, *ends in zip(self, before, after, strict=True))
+
+
+def as_told(told: ClusterStatus) -> Census:
+    none, one, two, more = told.page_copies
+    return Census(none, one, two, more, told.repair.missing, told.separation.too_near)
+
+
+def as_held(pages: Iterable[list[str]], wanted: int) -> Census:
+    """pages: of each, the region of every copy."""
+    by_copies: Counter[int] = Counter()
+    missing = too_near = 0
+    for regions in pages:
+        by_copies[min(len(regions), 3)] += 1
+        missing += 0 < len(regions) < wanted
+        too_near += len(regions) >= wanted and len(set(regions)) == 1
+    return Census(by_copies[0], by_copies[1], by_copies[2], by_copies[3], missing, too_near)
+
+
+def count(endpoint: str, regions: Mapping[int, str], wanted: int) -> Census:
+    """Ask every web server for every page; of the balancer only the names and versions are taken.
+
+    regions: of the servers that are to be asked, by number. Raises NotFound if a page goes meanwhile."""
+    with connect(endpoint) as client:
+        names = [record.name for record in client.list()]
+    held: dict[str, list[str]] = {name: [] for name in names}
+    with closing(Reader(endpoint)) as reader:
+        for first in range(0, len(names), LOCATE_MAX_NAMES):
+            # Of a large page the beginning shows that it is there.
+            pages = [
+                msgspec.structs.replace(page, size=min(page.size, CHUNK_BYTES + 1))
+                for page in reader.locate(names[first : first + LOCATE_MAX_NAMES])
+            ]
+            for server, region in regions.items():
+                interrupts.check()
+                for name, data in reader.read(server, pages).items():
+                    if data is not None:
+                        held[name].append(region)
+    return as_held(held.values(), wanted)
 
 
 class RegionLost(Fault):
@@ -151,7 +256,7 @@ class RegionLost(Fault):
             else:
                 stage.round.far_reads += pages
 
-    def _check_status(self, stage: Stage, step: str, gone: str = "") -> census.Census:
+    def _check_status(self, stage: Stage, step: str, gone: str = "") -> Census:
         """Word of a copy or a drop may be on its way, so what differs is counted again, for a while."""
         cluster, load = self._cluster, stage.workload
         give_up = load.now() + WITHIN_S
@@ -163,12 +268,12 @@ class RegionLost(Fault):
                 regions = {server.number: cluster.region_of(server.name) for server in told.servers}
                 asked = {number: region for number, region in regions.items() if region != gone}
                 try:
-                    held = census.count(cluster.endpoint, asked, told.copies)
+                    held = count(cluster.endpoint, asked, told.copies)
                 except NotFound as error:  # by a removal that was under way
                     why = str(error)
                     continue
-                after = census.as_told(stage.status())
-                if held.is_between(census.as_told(told), after):
+                after = as_told(stage.status())
+                if held.is_between(as_told(told), after):
                     stage.round.notes.append(f"{step}: {held}; matches the cluster status (attempt {counts})")
                     return held
                 why = f"the cluster status reports {after}, but the web servers have {held}"

@@ -8,16 +8,17 @@ few names that puts, conditional puts and removals overwrite all the time, and w
 and a large one, which one thread downloads again and again.
 """
 
+import asyncio
 import math
 import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from functools import partial
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -28,10 +29,11 @@ from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
 from dws.runtime.endpoints import endpoints_of
 from dws.sim.consistency.operations import FAILED, OK, UNKNOWN, HistoryOp
-from loadgen.connecting import connect
-from loadgen.drill.awaited import AwaitedClient, connect_awaited
+from loadgen.connecting import connect, connect_async
 from loadgen.drill.bodies import WrongBytesError, body, number_of
 from patterns.zeromq import interrupts
+
+Result = TypeVar("Result")
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -61,6 +63,49 @@ _ERRORS_KEPT: Final = 20
 #: What threads rest after a failure, so that a cluster that refuses at once is not flooded.
 _AFTER_FAILURE_S: Final = 0.05
 _LOOK_EVERY_S: Final = 0.1
+
+
+class AwaitedClient:
+    """The calls of dws.Client that a history records, each as a task on `loop`, which runs in another thread.
+
+    So one workload, and one way to record it, serves both kinds of client.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, endpoint: str, **options: Any) -> None:
+        async def connect() -> dws.AsyncClient:
+            return connect_async(endpoint, **options)
+
+        self._loop = loop
+        self._client = self._await(connect())
+
+    def get_many(self, names: list[str]) -> dict[str, bytes]:
+        return self._await(self._client.get_many(names))
+
+    def put(self, pages: dict[str, bytes], **options: Any) -> None:
+        self._await(self._client.put(pages, **options))
+
+    def remove(self, names: list[str], **options: Any) -> None:
+        self._await(self._client.remove(names, **options))
+
+    def close(self) -> None:
+        self._await(self._client.close())
+
+    def _await(self, call: Coroutine[Any, Any, Result]) -> Result:
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result()
+
+
+@contextmanager
+def connect_awaited(endpoint: str, **options: Any) -> Iterator[AwaitedClient]:
+    """With a loop of its own. To be left when no call is under way."""
+    with closing(asyncio.new_event_loop()) as loop:
+        thread = threading.Thread(target=loop.run_forever, name="drill-loop")
+        thread.start()
+        try:
+            with closing(AwaitedClient(loop, endpoint, **options)) as client:
+                yield client
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
 
 
 class Shape(Struct, frozen=True, kw_only=True):

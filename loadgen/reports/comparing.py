@@ -10,8 +10,8 @@ from msgspec import Struct
 from msgspec.structs import fields
 
 from loadgen.plan import Plan
-from loadgen.reports.analysis import PERCENTILES, Rates, response_times
-from loadgen.reports.report import Report, summarise
+from loadgen.reports.analysis import PERCENTILES, Rates, response_times, summarise
+from loadgen.reports.report import Report
 from loadgen.reports.text import ms, table
 
 #: A change below this share is none: two runs of one load differ by as much.

@@ -5,12 +5,12 @@ drawn (html_charts), files.
 """
 
 from loadgen.reports import html_page
-from loadgen.reports.analysis import response_times
+from loadgen.reports.analysis import response_times, summarise
 from loadgen.reports.comparing import Comparison, cells, conclusion
 from loadgen.reports.html_charts import Line, Point, line_chart, style
 from loadgen.reports.html_page import facts, figure, html_table, section
 from loadgen.reports.html_report import length_s, slices_of, spectrum
-from loadgen.reports.report import Report, summarise
+from loadgen.reports.report import Report
 from loadgen.reports.text import headline
 
 

@@ -13,10 +13,10 @@ from typing import Final
 from loadgen.histogram import Histogram
 from loadgen.measured import NodeSample, NodeUse
 from loadgen.reports import html_page
-from loadgen.reports.analysis import Summary, response_times
+from loadgen.reports.analysis import Summary, response_times, summarise
 from loadgen.reports.html_charts import Band, Bar, Line, Point, bars, line_chart, style, text
 from loadgen.reports.html_page import figure, html_table, pair, repeat, section, tiles
-from loadgen.reports.report import Report, summarise
+from loadgen.reports.report import Report
 from loadgen.reports.text import (
     died_text,
     headline,

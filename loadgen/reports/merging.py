@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from loadgen.measured import ClientResult, NodeUse
 from loadgen.plan import CLIENTS_MAX, Plan
+from loadgen.reports.analysis import summarise
 from loadgen.reports.record import Limit
-from loadgen.reports.report import Report, ReportError, summarise
+from loadgen.reports.report import Report, ReportError
 
 #: Reports that started further apart than this, in seconds, are not of one load.
 APART_S: Final = 5.0

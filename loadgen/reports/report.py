@@ -9,40 +9,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from loadgen.measured import (
-    BookEntry,
-    ClientResult,
-    Failure,
-    Interval,
-    Machine,
-    NodeSample,
-    NodeUse,
-    Tally,
-    merge_failures,
-)
 from loadgen.reports.analysis import Summary, summarise
-from loadgen.reports.record import Baseline, Check, RunRecord
-
-__all__ = [
-    "SCHEMA",
-    "Baseline",
-    "BookEntry",
-    "Check",
-    "ClientResult",
-    "Failure",
-    "Interval",
-    "Machine",
-    "NodeSample",
-    "NodeUse",
-    "Report",
-    "ReportError",
-    "Summary",
-    "Tally",
-    "from_json",
-    "merge_failures",
-    "summarise",
-    "to_json",
-]
+from loadgen.reports.record import RunRecord
 
 SCHEMA: Final = 2
 #: Schema 1 is schema 2 without the fields that have defaults here.

@@ -13,9 +13,10 @@ from msgspec import Struct
 from dws.primitives.plurals import counted
 from loadgen.plan import Plan
 from loadgen.reports import html_page
+from loadgen.reports.analysis import summarise
 from loadgen.reports.html_charts import Bar, Line, bars, line_chart
 from loadgen.reports.html_page import figure, html_table, repeat, section
-from loadgen.reports.report import Report, summarise
+from loadgen.reports.report import Report
 from loadgen.reports.text import Mark, table, verdict_text
 
 SCALING_SCHEMA: Final = 1

@@ -11,11 +11,20 @@ from dws.cli import output
 from dws.primitives.plurals import counted
 from dws.primitives.printable import printable
 from loadgen.measured import BookEntry, Drops, Failure
-from loadgen.reports.analysis import Availability, Hidden, NodeFigures, Rates, Summary, Use, hidden
+from loadgen.reports.analysis import (
+    Availability,
+    Hidden,
+    NodeFigures,
+    Rates,
+    Summary,
+    UrlFigures,
+    Use,
+    hidden,
+    summarise,
+)
 from loadgen.reports.doubt import waiters_of
-from loadgen.reports.record import Limit, Target
-from loadgen.reports.report import Baseline, Check, Report, summarise
-from loadgen.reports.url_figures import UrlFigures
+from loadgen.reports.record import Baseline, Check, Limit, Target
+from loadgen.reports.report import Report
 
 _BAR_WIDTH: Final = 30
 _HOT_WIDTH: Final = 60

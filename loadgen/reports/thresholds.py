@@ -14,8 +14,9 @@ from msgspec import Struct
 
 from loadgen import histogram
 from loadgen.histogram import Histogram
-from loadgen.reports.analysis import Summary, response_times
-from loadgen.reports.report import Check, Report, summarise
+from loadgen.reports.analysis import Summary, response_times, summarise
+from loadgen.reports.record import Check
+from loadgen.reports.report import Report
 
 _TIMES: Final = {"us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0}
 _SIZES: Final = {"B": 1.0, "kB": 1e3, "MB": 1e6, "GB": 1e9}

@@ -9,8 +9,9 @@ from loadgen import runner
 from loadgen.cli import main
 from loadgen.histogram import Histogram
 from loadgen.http_requests import HttpRequests
+from loadgen.measured import ClientResult, Failure, Tally
 from loadgen.plan import Plan, PlanError
-from loadgen.reports.report import ClientResult, Failure, Report, Tally, from_json
+from loadgen.reports.report import Report, from_json
 from loadgen.sizes import parse_size
 
 

@@ -10,8 +10,7 @@ from loadgen.counting import Counts
 from loadgen.histogram import Histogram
 from loadgen.plan import Plan
 from loadgen.scenarios import Done
-from loadgen.series import WIDTH_S
-from loadgen.shared import Shared
+from loadgen.shared import WIDTH_S, Shared
 
 DONE = Done(2, 100)
 

@@ -7,8 +7,8 @@ import pytest
 
 from loadgen import runner
 from loadgen.clients import RunError
-from loadgen.hangs import HangWatch, Verdict
 from loadgen.plan import Plan
+from loadgen.threads import HangWatch, Verdict
 
 SCENARIO = """
 import ctypes, time

@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from loadgen.http_messages import Messages
-from loadgen.http_requests import listed_origin, requests_of, whole_url
+from loadgen.http_requests import Messages, listed_origin, requests_of, whole_url
 from loadgen.plan import PlanError
 
 

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from loadgen.histogram import from_plain
 from loadgen.measured import Interval
-from loadgen.series import SLICES_MAX, WIDTH_S, Series, Slice
+from loadgen.shared import SLICES_MAX, WIDTH_S, Series, Slice
 
 
 def part(requests: int = 1, failed: int = 0, took_s: float = 0.01) -> Slice:

@@ -11,7 +11,7 @@ import pytest
 from loadgen.histogram import from_plain
 from loadgen.plan import Plan
 from loadgen.scenarios import Done, Scenario
-from loadgen.series import WIDTH_S
+from loadgen.shared import WIDTH_S
 from loadgen.talk import Lines, Work
 from loadgen.worker import Team
 from tests.loadgen.builders import finished, prepared

@@ -14,8 +14,7 @@ import dws
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, NAME_MAX_BYTES
 from loadgen.drill.cluster import DrillCluster
-from loadgen.drill.line import BACK
-from loadgen.drill.relay import Relay
+from loadgen.drill.relay import BACK, Relay
 from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.support.launcher.cluster import accepts_uploads
 from tests.support.waiting import until

@@ -19,7 +19,7 @@ from dws.runtime.processes import node_environment
 from loadgen.drill.agent_process import has_exited
 from loadgen.drill.faults import FAULTS
 from loadgen.drill.hosts_cluster import HostsCluster
-from loadgen.drill.line_cluster import LineCluster
+from loadgen.drill.line_faults import LineCluster
 from tests.support.launcher.commands import finish
 from tests.support.launcher.supervised import ROOT
 from tests.support.waiting import until

@@ -9,8 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from loadgen.drill.line import BACK, FORWARD, QUEUE_S, Way
-from loadgen.drill.relay import Relay
+from loadgen.drill.relay import BACK, FORWARD, QUEUE_S, Relay, Way
 
 HOST = "127.77.255.2"
 WITHIN_S = 30.0

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.errors import NotFound, TimedOut
-from loadgen.drill.census import Census, as_held
+from loadgen.drill.region_faults import Census, as_held
 from loadgen.drill.report import Round, round_text
 from loadgen.drill.workload import READ, Shape, Workload
 

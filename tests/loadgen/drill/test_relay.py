@@ -11,8 +11,7 @@ from functools import partial
 
 import pytest
 
-from loadgen.drill.line import BACK, FORWARD
-from loadgen.drill.relay import Address, Relay
+from loadgen.drill.relay import BACK, FORWARD, Address, Relay
 from tests.loadgen.drill.test_line import connected, received
 from tests.support import waiting
 

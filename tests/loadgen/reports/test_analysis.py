@@ -8,8 +8,8 @@ from loadgen.histogram import Histogram
 from loadgen.measured import ClientResult, Failure, Interval, Machine, NodeSample, NodeUse, Tally
 from loadgen.plan import Plan
 from loadgen.reports.analysis import even, jain, summarise, use_of
-from loadgen.reports.record import Limit
-from loadgen.reports.report import Baseline, Report
+from loadgen.reports.record import Baseline, Limit
+from loadgen.reports.report import Report
 from loadgen.reports.text import limit_marks, to_text
 from loadgen.timeline import Outage, Slice, coarser, outages, timeline
 from tests.loadgen.builders import histogram_of

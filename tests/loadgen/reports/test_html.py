@@ -23,11 +23,13 @@ from loadgen.measured import (
 )
 from loadgen.plan import Plan
 from loadgen.reports import html_report
+from loadgen.reports.analysis import summarise
 from loadgen.reports.comparing import compare
 from loadgen.reports.html_charts import Bar, Line, bars, line_chart, text
 from loadgen.reports.html_compare import to_html as compared_html
 from loadgen.reports.html_report import to_html
-from loadgen.reports.report import Check, Report, from_json, summarise, to_json
+from loadgen.reports.record import Check
+from loadgen.reports.report import Report, from_json, to_json
 from tests.loadgen.builders import times_ms
 
 HOSTILE = "<script>alert('x')</script>\"'&\x00\x1b[31m"

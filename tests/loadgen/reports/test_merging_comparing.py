@@ -7,10 +7,11 @@ from msgspec.structs import replace
 
 from loadgen.measured import ClientResult, Machine, NodeSample, NodeUse, Tally
 from loadgen.plan import Plan
+from loadgen.reports.analysis import summarise
 from loadgen.reports.comparing import compare, speed_up
 from loadgen.reports.comparing import to_text as comparison_text
 from loadgen.reports.merging import merge
-from loadgen.reports.report import Report, ReportError, from_json, summarise, to_json
+from loadgen.reports.report import Report, ReportError, from_json, to_json
 from tests.loadgen.builders import times_ms
 
 NAMES = ("a.json", "b.json")

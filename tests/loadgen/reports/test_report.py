@@ -7,21 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from loadgen.measured import ClientResult, Failure, Tally, merge_failures
 from loadgen.plan import Plan
-from loadgen.reports.analysis import even, server_shares
-from loadgen.reports.report import (
-    SCHEMA,
-    Check,
-    ClientResult,
-    Failure,
-    Report,
-    ReportError,
-    Tally,
-    from_json,
-    merge_failures,
-    summarise,
-    to_json,
-)
+from loadgen.reports.analysis import even, server_shares, summarise
+from loadgen.reports.record import Check
+from loadgen.reports.report import SCHEMA, Report, ReportError, from_json, to_json
 from loadgen.reports.text import table, to_text
 from tests.loadgen.builders import times_ms
 

@@ -1,8 +1,9 @@
 """What a closed load hides is said, with what an open one would have shown."""
 
+from loadgen.measured import ClientResult, Tally
 from loadgen.plan import Plan
 from loadgen.reports.analysis import hidden
-from loadgen.reports.report import ClientResult, Report, Tally
+from loadgen.reports.report import Report
 from loadgen.reports.text import to_text
 from tests.loadgen.builders import histogram_of
 

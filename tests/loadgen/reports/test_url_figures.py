@@ -3,12 +3,13 @@
 import json
 from pathlib import Path
 
+from loadgen.counting import OTHER_URLS, URLS_MAX
 from loadgen.measured import Drops, UrlResult
+from loadgen.reports.analysis import summarise
 from loadgen.reports.html_report import to_html
 from loadgen.reports.merging import merge
-from loadgen.reports.report import Report, from_json, summarise, to_json
+from loadgen.reports.report import Report, from_json, to_json
 from loadgen.reports.text import to_text, urls_table
-from loadgen.url_counts import OTHER_URLS, URLS_MAX
 from tests.loadgen.reports.test_report import client, report, tally
 from tests.loadgen.test_http_loop import OK, Raw, ran, url
 

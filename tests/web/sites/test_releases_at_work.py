@@ -21,8 +21,7 @@ from selenium.webdriver import Chrome
 from dws.protocol.config import MODES, PROXY, REDIRECT
 from dws.supervisor.supervisor import BALANCER
 from loadgen.bench.peers import Missing
-from loadgen.drill.line import BACK, FORWARD
-from loadgen.drill.relay import Relay
+from loadgen.drill.relay import BACK, FORWARD, Relay
 from tests.support import chromium
 from tests.support.launcher.commands import finish
 from tests.support.launcher.launch import NodeCluster, launch

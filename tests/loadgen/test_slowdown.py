@@ -4,8 +4,7 @@ from collections import Counter
 
 import pytest
 
-from loadgen.reports.slowdown import slowdown_checks
-from loadgen.slowdown import INTERVAL_S, Schedule, Slowdown
+from loadgen.slowdown import INTERVAL_S, Schedule, Slowdown, slowdown_checks
 
 
 @pytest.mark.parametrize(("later_reads", "target"), [(1, "under 10%"), (0, "0.75 times its earlier share")])
