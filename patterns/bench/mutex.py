@@ -1,14 +1,11 @@
 """Lock benchmark: measured and predicted messages per acquisition, waiting time and throughput.
 
-It simulates groups of 2 to 64 members in virtual time, runs a few sizes over real sockets with one process
-per member, and compares the token ring with a plain PUSH/PULL ring that only forwards the same frames.
-The locks of `patterns.easy` are then compared with those of redis-py.
+It simulates groups of 2 to 64 members in virtual time, and compares the token ring with a plain PUSH/PULL
+ring that only forwards the same frames. The locks of `patterns.easy` are then compared with redis-py's.
 """
 
 import asyncio
 import itertools
-import os
-import statistics
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -23,17 +20,15 @@ from patterns.demos.mutex_members import REALM, Processes, Work
 from patterns.demos.processes import Child, DemoStuck, Parent, play, run_until
 from patterns.mutex.group import ALGORITHMS, TOKEN_RING, Timing
 from patterns.mutex.interface import Message, pack
-from patterns.mutex.measure import ALL, ALONE, LOADS, RARELY, measure, theory
+from patterns.mutex.measure import LOADS, RARELY, measure
 from patterns.mutex.token_ring import TOKEN
 
 SIZES: Final = (2, 4, 8, 16, 32, 64)
-SOCKET_SIZES: Final = (2, 4, 8)
+RING_SIZE: Final = 2
 ENTRIES: Final = 2000
 LOCKS: Final = 200
 SEED: Final = 1
 SECONDS: Final = 1.0
-#: The number of runs per algorithm. The algorithms alternate, and the medians are printed.
-ROUNDS: Final = 3
 #: The warm-up must cover the creation of the first token, which happens through the search for a lost token.
 WARM_S: Final = 1.5
 _START_WITHIN_S: Final = 60.0
@@ -44,15 +39,12 @@ _TIMING: Final = Timing(
 
 
 def run(sizes: Iterable[int] = SIZES, seconds: float = SECONDS) -> None:
-    sizes = tuple(sizes)
     virtual(sizes)
-    over_sockets([size for size in SOCKET_SIZES if size <= max(sizes)], seconds)
-    size = min(SOCKET_SIZES)
-    print(f"\nToken ring against a plain ring (baseline) of {size} processes, {seconds:g} s per run:")
+    print(f"\nToken ring against a plain ring (baseline) of {RING_SIZE} processes, {seconds:g} s per run:")
     beside(
-        f"lock token passes per second, {size} processes",
-        lambda: bare_ring(size, seconds),
-        lambda: socket_group(TOKEN_RING, size, ALL, seconds)[1],
+        f"lock token passes per second, {RING_SIZE} processes",
+        lambda: bare_ring(RING_SIZE, seconds),
+        lambda: token_ring(RING_SIZE, seconds),
         "passes/s",
     )
     print("\nmutex: acquiring and releasing a lock of patterns.easy against one of redis-py")
@@ -112,42 +104,16 @@ def virtual(sizes: Iterable[int]) -> None:
             print(f"| {size} | " + " | ".join(cells) + " |", flush=True)
 
 
-def over_sockets(sizes: Iterable[int], seconds: float) -> None:
-    print(f"\nReal sockets (ipc), one process per member, medians of {ROUNDS} runs of {seconds:g} s each.")
-    host_load = f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f} at the start"
-    print(f"Each member releases the lock as soon as it gets it. Host: {host_load}.")
-    print("\n| contention | members | algorithm | messages per lock (theory) | wait, ms | locks/s |")
-    print("| --- | ---: | --- | ---: | ---: | ---: |")
-    for load in (ALL, ALONE):
-        for size in sizes:
-            rounds = [[socket_group(name, size, load, seconds) for name in ALGORITHMS] for _ in range(ROUNDS)]
-            for name, runs in zip(ALGORITHMS, zip(*rounds, strict=True), strict=True):
-                messages, rate, wait_s = (statistics.median(column) for column in zip(*runs, strict=True))
-                expected = theory(name, size, load, rate)
-                print(
-                    f"| {load} | {size} | {name} | {messages:.2f} ({expected:.3g}) | {wait_s * 1000:.2f} | "
-                    f"{rate:,.0f} |",
-                    flush=True,
-                )
-
-
-def socket_group(algorithm: str, size: int, load: str, seconds: float) -> tuple[float, float, float]:
-    """Benchmark a lock over sockets. Return (messages per acquisition, acquisitions/s, mean wait in s)."""
-    askers = 1 if load == ALONE else size
-    work = Work(algorithm, size, askers, 0.0, 0.0, False, WARM_S, seconds, False, _TIMING)
+def token_ring(size: int, seconds: float) -> float:
+    """Return the token ring lock's acquisitions per second, with one process for each member."""
+    work = Work(TOKEN_RING, size, 0.0, 0.0, False, WARM_S, seconds, False, _TIMING)
     with Parent("patterns.demos.mutex_members", "bench", quiet=True) as parent:
         group = Processes(parent, work, lambda *_use: None)
         group.start()
-        run_until(group.loop, lambda: len(group.reports) >= len(work.numbers), "reports", _START_WITHIN_S)
-        total = {
-            key: sum(report[key] for report in group.reports)
-            for key in ("entries", "sent", "wait_s", "waits")
-        }
-    if not total["entries"]:
-        raise DemoStuck(
-            f"{algorithm}: none of {size} members acquired the lock in {seconds:g} s; try a longer run"
-        )
-    return total["sent"] / total["entries"], total["entries"] / seconds, total["wait_s"] / total["waits"]
+        run_until(group.loop, lambda: len(group.entries) >= size, "reports", _START_WITHIN_S)
+    if not any(group.entries):
+        raise DemoStuck(f"none of {size} members acquired the lock in {seconds:g} s; try a longer run")
+    return sum(group.entries) / seconds
 
 
 def bare_ring(size: int, seconds: float) -> float:

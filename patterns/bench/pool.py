@@ -1,7 +1,4 @@
-"""Worker pool benchmark: least-loaded routing against round robin, with 4 workers and 100 open requests.
-
-It also times the routing logic alone for several worker counts, because each request scans all workers.
-"""
+"""Worker pool benchmark: least-loaded routing against round robin, with 4 workers and 100 open requests."""
 
 import time
 from collections.abc import Callable
@@ -20,10 +17,6 @@ REQUESTS: Final = 5_000
 DEADLINE_S: Final = 60.0
 TIMEOUT_MS: Final = 10_000
 KEY_BYTES: Final = 8
-COUNTS: Final = (2, 8, 32)
-#: Use many short rounds, because on a busy host every long round would be disturbed.
-MACHINE_ROUNDS: Final = 300
-MACHINE_REQUESTS: Final = 1_000
 
 
 def worker(child: Child, endpoint: str) -> None:
@@ -113,29 +106,11 @@ def pooled(gateway: Gateway) -> float:
     return REQUESTS / (time.perf_counter() - began)
 
 
-def machine_us(workers: int) -> float:
-    """Return the worker pool's routing overhead per request in microseconds, from the fastest round."""
-    pool: Pool[int, int] = Pool()
-    for number in range(workers):
-        pool.add(number, ROOM, 0.0)
-    best_s = float("inf")
-    for _ in range(MACHINE_ROUNDS):
-        began = time.perf_counter()
-        for request in range(MACHINE_REQUESTS):
-            pool.submit(request, DEADLINE_S, 0.0)
-            pool.began(request)
-            pool.ended(request, 0.0)
-        best_s = min(best_s, time.perf_counter() - began)
-    return best_s / MACHINE_REQUESTS * 1e6
-
-
 def run() -> None:
     print(f"pool: {KEY_BYTES} bytes, {WORKERS} workers, {UNDER_WAY} requests in flight")
     with Parent(__name__, "gateway", quiet=True) as parent:
         gateway = Gateway(parent)
         beside("requests", lambda: dealt(gateway), lambda: pooled(gateway), "requests/s")
-    for workers in COUNTS:
-        print(f"  without sockets, {workers} workers: {machine_us(workers):.1f} µs per request", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,6 @@
-"""Rendezvous hashing benchmark: lookup rate, evenness of the distribution, and keys moved by a new group.
-
-The baseline is a single hash of the key, which is the minimum for any hash-based scheme.
-"""
+"""Rendezvous hashing benchmark: the lookup rate, against one hash of the key, which every scheme needs."""
 
 import time
-from collections import Counter
 from functools import partial
 from hashlib import blake2b
 from typing import Final
@@ -36,14 +32,3 @@ def run() -> None:
     for count in GROUPS:
         rendezvous = Rendezvous({f"group-{number}": 1.0 for number in range(count)})
         beside(f"{count:2} groups", hashes, partial(lookups, rendezvous), "keys/s")
-    for count in GROUPS:
-        rendezvous = Rendezvous({f"group-{number}": 1.0 for number in range(count)})
-        before = [rendezvous.owner(key) for key in KEYS]
-        counts, even = Counter(before), len(KEYS) / count
-        rendezvous.set_weight("one more", 1.0)
-        moved = sum(rendezvous.owner(key) != owner for key, owner in zip(KEYS, before, strict=True))
-        print(
-            f"  {count:2} groups: keys per group are {min(counts.values()) / even:.3f} to "
-            f"{max(counts.values()) / even:.3f} times the mean; adding a group moves {moved / len(KEYS):.1%} "
-            f"of the keys (minimum possible: {1 / (count + 1):.1%})"
-        )

@@ -6,12 +6,11 @@ README instead, and a test checks that the README is current.
 
 import importlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from patterns.demos.drawing import states
 from patterns.demos.index import PATTERNS, Pattern
 from patterns.demos.stories import STORIES
 
@@ -92,6 +91,27 @@ def _state_diagrams(module: ModuleType) -> Iterator[tuple[str, str]]:
     for name, value in vars(module).items():
         if name.endswith("TRANSITIONS") and isinstance(value, dict):
             yield name, states(value)
+
+
+def states(table: Mapping[tuple[str, str], str | None]) -> str:
+    """Return a Mermaid diagram of a (state, event) → next state table. None is drawn as the final state."""
+    names = list(dict.fromkeys([*(state for state, _ in table), *filter(None, table.values())]))
+    lines = ["stateDiagram-v2"]
+    lines += [f'    state "{name}" as {_identifier(name)}' for name in names if name != _identifier(name)]
+    # The table's first state is the initial state.
+    lines.append(f"    [*] --> {_identifier(names[0])}")
+    edges: dict[tuple[str, str], list[str]] = {}
+    for (state, event), after in table.items():
+        target = "[*]" if after is None else _identifier(after)
+        edges.setdefault((_identifier(state), target), []).append(event)
+    lines += [f"    {source} --> {target}: {', '.join(events)}" for (source, target), events in edges.items()]
+    sources = {state for state, _ in table}
+    lines += [f"    {_identifier(name)} --> [*]" for name in names if name not in sources]
+    return "\n".join(lines)
+
+
+def _identifier(name: str) -> str:
+    return name.replace(" ", "_").replace("-", "_")
 
 
 def _files(paths: str) -> str:

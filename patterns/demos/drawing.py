@@ -1,32 +1,10 @@
 """Renders state diagrams and sequence diagrams as Mermaid text."""
 
-from collections.abc import Mapping
 from typing import Final
 
 from patterns import heartbeat, jobs, request_reply
 
 _KINDS: Final = {request_reply.REQUEST: "request", request_reply.REPLY: "reply"}
-
-
-def states(table: Mapping[tuple[str, str], str | None]) -> str:
-    """Return a Mermaid diagram of a (state, event) → next state table. None is drawn as the final state."""
-    names = list(dict.fromkeys([*(state for state, _ in table), *filter(None, table.values())]))
-    lines = ["stateDiagram-v2"]
-    lines += [f'    state "{name}" as {_identifier(name)}' for name in names if name != _identifier(name)]
-    # The table's first state is the initial state.
-    lines.append(f"    [*] --> {_identifier(names[0])}")
-    edges: dict[tuple[str, str], list[str]] = {}
-    for (state, event), after in table.items():
-        target = "[*]" if after is None else _identifier(after)
-        edges.setdefault((_identifier(state), target), []).append(event)
-    lines += [f"    {source} --> {target}: {', '.join(events)}" for (source, target), events in edges.items()]
-    sources = {state for state, _ in table}
-    lines += [f"    {_identifier(name)} --> [*]" for name in names if name not in sources]
-    return "\n".join(lines)
-
-
-def _identifier(name: str) -> str:
-    return name.replace(" ", "_").replace("-", "_")
 
 
 class Sequence:

@@ -10,8 +10,7 @@ from typing import Final
 
 import zmq
 
-from patterns.demos.asking import Asker
-from patterns.demos.processes import QUANTUM, Child, Parent, play, run_for, run_until
+from patterns.demos.processes import QUANTUM, Asker, Child, Parent, play, run_for, run_until
 from patterns.fair import FairQueue
 from patterns.zeromq.reactor import Reactor
 
@@ -54,16 +53,15 @@ def client(child: Child, endpoint: str, rate: str) -> None:
 class Broker:
     """Queues requests by class, passes them to idle workers, and rejects them when a queue is full.
 
-    It starts the workers and the clients, with `rates` in requests per second, and serves each client once.
+    It starts the workers and the clients, and serves each client once.
     """
 
-    def __init__(self, parent: Parent, rates: dict[str, int]) -> None:
+    def __init__(self, parent: Parent) -> None:
         self.endpoint = parent.endpoint("broker")
         self.queue: FairQueue[tuple[str, int, float]] = FairQueue(dict.fromkeys(CLASSES, (1, BOUND)))
         self.served: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
         self.longest_s = dict.fromkeys(CLASSES, 0.0)
-        self.queued_max = 0
         self.idle = [parent.endpoint(name) for name in WORKERS]
         self.service = parent.service(self.endpoint, self._on_request)
         self.asker = Asker(parent.context, self._done, self._lost)
@@ -72,14 +70,13 @@ class Broker:
         self.asker.join(self.loop)
         for name in WORKERS:
             parent.start("worker", name, parent.endpoint(name))
-        for name, rate in rates.items():
-            parent.start("client", name, self.endpoint, rate)
-        run_until(self.loop, lambda: all(self.served[name] for name in rates), "all classes served")
+        for name in CLASSES:
+            parent.start("client", name, self.endpoint, RATE)
+        run_until(self.loop, lambda: all(self.served[name] for name in CLASSES), "all classes served")
 
     def begin_period(self) -> None:
         self.served.clear()
         self.refused.clear()
-        self.queued_max = 0
         self.longest_s = dict.fromkeys(CLASSES, 0.0)
 
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
@@ -91,7 +88,6 @@ class Broker:
 
     def _dispatch(self, now: float) -> None:
         self.asker.expire(now)
-        self.queued_max = max(self.queued_max, len(self.queue))
         while self.idle and len(self.queue):
             [(name, token, since)] = self.queue.take(1)
             self.longest_s[name] = max(self.longest_s[name], now - since)
@@ -110,7 +106,7 @@ class Broker:
 
 def run(fault: bool) -> None:
     with Parent(__name__, "broker") as parent:
-        broker = Broker(parent, dict.fromkeys(CLASSES, RATE))
+        broker = Broker(parent)
         _report_each_second(parent, broker, 2)
         if fault:
             parent.kill("lookup")

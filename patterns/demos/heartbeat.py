@@ -11,15 +11,7 @@ from typing import Final
 
 import zmq
 
-from patterns.demos.processes import (
-    QUANTUM,
-    Child,
-    Parent,
-    play,
-    received,
-    run_for,
-    run_until,
-)
+from patterns.demos.processes import QUANTUM, Child, Parent, play, received, run_for, run_until
 from patterns.heartbeat import ALIVE, DEAD, SUSPECT, Beater, Watcher, parse
 from patterns.zeromq.reactor import Reactor
 

@@ -33,7 +33,7 @@ class Story:
         self._seize: Callable[[str], None] | None = None
         self._seized = -1
         self._parent = parent
-        work = Work(algorithm, MEMBERS, MEMBERS, THINK_S, HOLD_S, True, 0.0, 3600, True, TIMING)
+        work = Work(algorithm, MEMBERS, THINK_S, HOLD_S, True, 0.0, 3600, True, TIMING)
         self.group = Processes(parent, work, self._used)
         self.wait = partial(run_until, self.group.loop)
 

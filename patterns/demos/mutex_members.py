@@ -14,8 +14,7 @@ from typing import Any, Final
 
 import zmq
 
-from patterns.demos.asking import Asker
-from patterns.demos.processes import QUANTUM, Child, Parent, play
+from patterns.demos.processes import QUANTUM, Asker, Child, Parent, play
 from patterns.errors import RemoteError
 from patterns.mutex.group import COORDINATOR, Timing, coordinator_of, member_of
 from patterns.mutex.interface import HELD
@@ -35,10 +34,10 @@ _INCARNATION: Final = 0
 class Work:
     """The workload of the processes (members) that compete for a lock in a demo or benchmark.
 
-    When the measurement ends, each member reports its statistics but keeps answering lock messages.
+    When the measurement ends, each member reports its acquisitions but keeps answering lock messages.
 
     Attributes:
-        size, askers: The number of members, and how many of them request the lock.
+        size: The number of members.
         think_s: The mean of the random pause between two acquisitions, or 0 for no pause.
         hold_s, uses: How long a member holds the lock, and whether it uses the shared resource meanwhile.
         warm_s, ask_s: The duration of the warm-up, and of the measurement after it.
@@ -46,7 +45,6 @@ class Work:
 
     algorithm: str
     size: int
-    askers: int
     think_s: float
     hold_s: float
     uses: bool
@@ -78,7 +76,7 @@ class Member:
         self._number = number
         self._work = work
         members = tuple(range(work.size))
-        self._asks = number < work.askers
+        self._asks = number in members
         machine = (
             member_of(work.algorithm, number, members, _INCARNATION, work.timing, now)
             if number in members
@@ -97,11 +95,9 @@ class Member:
         # The next scheduled step, as (time, action).
         self._next: tuple[float, Callable[[], None]] | None = None
         self._fence = 0
-        self._requested_at = 0.0
         self._count_at = 0.0
         self._stop_at = 0.0
-        self._sent_before: int | None = None
-        self._waits_s: list[float] = []
+        self._is_counting = False
         self._entries = 0
         self._asker.ask(self._resource, b'{"what": "ready"}', "ready", _READY_WITHIN_S)
 
@@ -121,25 +117,18 @@ class Member:
 
     def _think(self) -> None:
         now = time.monotonic()
-        if self._sent_before is None and now >= self._count_at:
-            self._sent_before = self.node.counters["sent"]
+        if not self._is_counting and now >= self._count_at:
+            self._is_counting = True
             self._entries = 0
-            self._waits_s.clear()
         if now >= self._stop_at:
-            self._report()
+            report = {"what": "report", "entries": self._entries}
+            self._asker.ask(self._resource, json.dumps(report).encode(), "report", _USE_WITHIN_S)
         elif self._asks:
             mean_s = self._work.think_s
-            self._after(self._random.expovariate(1 / mean_s) if mean_s else 0.0, self._ask)
-        else:
-            self._after((self._count_at if now < self._count_at else self._stop_at) - now, self._think)
-
-    def _ask(self) -> None:
-        self._requested_at = time.monotonic()
-        self.node.request()
+            self._after(self._random.expovariate(1 / mean_s) if mean_s else 0.0, self.node.request)
 
     def _granted(self, fence: int, _until: float | None) -> None:
         self._fence = fence
-        self._waits_s.append(time.monotonic() - self._requested_at)
         # Defer the next step, because the code that granted the lock is still running.
         self._after(0.0, lambda: self._use(False) if self._work.uses else self._after_use(False))
 
@@ -177,16 +166,6 @@ class Member:
             self.node.release()
             self._think()
 
-    def _report(self) -> None:
-        report = {
-            "what": "report",
-            "entries": self._entries,
-            "sent": self.node.counters["sent"] - (self._sent_before or 0),
-            "wait_s": sum(self._waits_s),
-            "waits": len(self._waits_s),
-        }
-        self._asker.ask(self._resource, json.dumps(report).encode(), "report", _USE_WITHIN_S)
-
 
 def member(child: Child, number: str, prefix: str, work: str) -> None:
     Member(child, int(number), prefix, Work.from_text(work)).loop.run()
@@ -201,7 +180,7 @@ class Processes:
     def __init__(self, parent: Parent, work: Work, on_use: Callable[[int, int, bool, bool], None]) -> None:
         self.work = work
         self.resource = Resource()
-        self.reports: list[dict[str, float]] = []
+        self.entries: list[int] = []
         self.ready = 0
         self.uses: Counter[str] = Counter()
         self._parent = parent
@@ -224,7 +203,7 @@ class Processes:
         if request["what"] == "use":
             self._service.reply(peer, frame, json.dumps(self._used(request)).encode())
         elif request["what"] == "report":
-            self.reports.append(request)
+            self.entries.append(request["entries"])
             self._service.reply(peer, frame, b"{}")
         else:
             self.ready += 1

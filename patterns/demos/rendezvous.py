@@ -7,8 +7,7 @@ killed instead: its keys are found on their second-ranked groups, and no other k
 from collections import Counter
 from typing import Final
 
-from patterns.demos.asking import Asker
-from patterns.demos.processes import Child, Parent, play, run_until
+from patterns.demos.processes import Asker, Child, Parent, play, run_until
 from patterns.rendezvous import Rendezvous
 from patterns.zeromq.reactor import Reactor
 

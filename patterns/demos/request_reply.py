@@ -9,8 +9,7 @@ from functools import partial
 
 import zmq
 
-from patterns.demos.asking import Asker
-from patterns.demos.processes import QUANTUM, Child, Parent, play, run_for, run_until
+from patterns.demos.processes import QUANTUM, Asker, Child, Parent, play, run_for, run_until
 from patterns.request_reply import request_id_of
 from patterns.zeromq.reactor import Reactor
 

@@ -14,8 +14,7 @@ from typing import Any, Final
 
 import zmq
 
-from patterns.demos.asking import Asker
-from patterns.demos.processes import QUANTUM, Child, Parent, play, run_for, run_until
+from patterns.demos.processes import QUANTUM, Asker, Child, Parent, play, run_for, run_until
 from patterns.snapshot import APPLY, LIVE, Feed, Follower
 from patterns.zeromq.reactor import Reactor
 

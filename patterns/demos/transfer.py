@@ -9,8 +9,7 @@ from hashlib import blake2b
 from random import Random
 from typing import Final
 
-from patterns.demos.asking import Asker
-from patterns.demos.processes import Child, Parent, play, run_until
+from patterns.demos.processes import Asker, Child, Parent, play, run_until
 from patterns.transfer import Transfer
 from patterns.zeromq.reactor import Reactor
 

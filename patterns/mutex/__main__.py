@@ -1,6 +1,6 @@
 """Benchmark the three mutual exclusion algorithms.
 
-python -m patterns.mutex bench                            takes about five minutes
+python -m patterns.mutex bench                            takes a few minutes
 python -m patterns.mutex bench --sizes 2,4 --seconds 0.5  a quick run
 python -m patterns.mutex bench --virtual                  simulation only, no sockets
 """

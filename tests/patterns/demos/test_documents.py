@@ -12,7 +12,8 @@ import pytest
 from patterns import heartbeat, snapshot
 from patterns.__main__ import main
 from patterns.demos import documents
-from patterns.demos.drawing import Sequence, describe, states
+from patterns.demos.documents import states
+from patterns.demos.drawing import Sequence, describe
 from patterns.demos.index import NAMES, PATTERNS
 from patterns.demos.stories import STORIES
 from patterns.heartbeat import Beater
