@@ -18,20 +18,18 @@ from dws.balancer.rebuild import Rebuild
 from dws.catalog.tables import DamagedCatalog
 from dws.protocol.names import format_version
 from dws.sim.environment.buckets import buckets_for
-from dws.sim.environment.disks import BIG_BYTES, CatalogDisk, PageDisk
+from dws.sim.environment.disks import BIG_BYTES, CatalogDisk, PageDisk, SharedCatalogDisk
 from dws.sim.environment.observer import BrokenInvariant, SimObserver
 from dws.sim.environment.options import Options
-from dws.sim.environment.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.environment.shared_store import SharedStoreInMemory
 from dws.sim.environment.topology import Topology
 from dws.sim.environment.wall_clock import true_time
 from dws.sim.processes.app_node import SimAppNode
 from dws.sim.processes.balancer_node import SimBalancerNode
-from dws.sim.processes.client_node import ClientNode
+from dws.sim.processes.client_node import ClientNode, ProgramNode
 from dws.sim.processes.holder_node import LeaseHolderNode
 from dws.sim.processes.nodes import Node
 from dws.sim.processes.peer_node import PeerNode
-from dws.sim.processes.program_node import ProgramNode
 from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
 from dws.stores.interface import Decision, Position

@@ -10,7 +10,7 @@ from typing import Final
 
 from dws.catalog.layout import PAGES, position_of
 from dws.sim.cluster import Cluster
-from dws.sim.environment.disks import CatalogDisk
+from dws.sim.environment.disks import CatalogDisk, SharedCatalogDisk
 from dws.sim.environment.observer import PUT, REMOVE, REVISE
 from dws.sim.environment.options import (
     ABANDON,
@@ -33,7 +33,6 @@ from dws.sim.environment.options import (
     SLOW,
 )
 from dws.sim.environment.saved_tables import DamagedRows
-from dws.sim.environment.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.environment.shared_store import HOST
 from dws.sim.environment.wall_clock import YEAR_S
 from dws.sim.processes.balancer_node import SimBalancerNode

@@ -4,8 +4,6 @@ Each hook is called when its event happens, before any consequence of that event
 simulation, use its random generators or schedule events: a run is identical with any observer.
 """
 
-import inspect
-from collections.abc import Callable
 from typing import Any
 
 from msgspec import Struct
@@ -72,36 +70,11 @@ class ClientCall(Struct, eq=False):
     """The versions that a listing of one page's versions returned."""
 
 
-def _takes_body_and_asker(request: Callable[..., None]) -> bool:
-    try:
-        inspect.signature(request).bind("self", "node", "endpoint", "request_id", "body", "asker")
-    except TypeError:
-        return False
-    return True
-
-
-def _without_body_and_asker(request: Callable[..., None]) -> Callable[..., None]:
-    """Wrap an observer's `request` hook that has no `body` and `asker` parameters, so that it ignores them.
-    """
-
-    def wrapper(
-        self: object, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
-    ) -> None:
-        request(self, node, endpoint, request_id)
-
-    return wrapper
-
-
 class SimObserver:
     """A base class of simulation hooks that do nothing by default.
 
     Nodes are typed as Any here to avoid a circular import. Subclasses can use the precise types.
     """
-
-    def __init_subclass__(cls, **options: object) -> None:
-        super().__init_subclass__(**options)
-        if not _takes_body_and_asker(cls.request):
-            cls.request = _without_body_and_asker(cls.request)  # type: ignore[method-assign]
 
     def attach(self, world: Any) -> None:
         """Override to keep a reference to the simulated cluster. Called before its nodes start."""
@@ -142,7 +115,7 @@ class SimObserver:
         self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
     ) -> None:
         """Override to inspect each request that a simulated node sends. `asker` identifies the transfer or
-        call that sent it, if the node runs several. An override may leave out both `body` and `asker`."""
+        call that sent it, if the node runs several."""
 
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:
         """Override to observe each reply of a node to a request received at `endpoint` from `peer`."""

@@ -13,7 +13,7 @@ from dws.balancer.ha.log import FollowerStatus
 from dws.balancer.ha.standby import Standby
 from dws.errors import Full
 from dws.protocol.effects import Effects, Log
-from dws.sim.environment.shared_catalog_disk import SharedCatalogDisk
+from dws.sim.environment.disks import SharedCatalogDisk
 from dws.sim.processes.balancer_node import SimBalancerNode
 from dws.sim.processes.nodes import DiskWriter, NodeEnvironment
 from dws.stores.interface import Decision, LogStep
