@@ -1,7 +1,7 @@
 """The commands that work on reports: show, merge, compare. And how reports are read from files and written.
 
 What lives here: flags and files. What must not: figures (analysis, merging, comparing), and how they look
-(text, html_report, html_compare).
+(text, html_report).
 """
 
 import os
@@ -98,9 +98,9 @@ def compare_reports(first: Path, second: Path, html_path: Path | None) -> int:
     found = compare(*reports, names)
     click.echo(comparing.to_text(found))
     if html_path:
-        from loadgen.reports.html_compare import to_html
+        from loadgen.reports.html_report import comparison_html
 
-        write(html_path, to_html(found, *reports).encode())
+        write(html_path, comparison_html(found, *reports).encode())
     return 0
 
 

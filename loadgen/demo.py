@@ -31,6 +31,7 @@ from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, MIB
 from dws.protocol.messages import ClusterStatus, PageStat
 from dws.protocol.names import name_error
+from dws.sdk.inputs.file_scan import digest_of
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
@@ -206,7 +207,7 @@ class Story:
         stats = dict(zip(sources, client.stat(sources), strict=True))
         copies = Counter(_live_copies(one) for one in stats.values())
         holders = Counter(holder.name for one in stats.values() if one for holder in one.holders)
-        wrong = [name for name, one in stats.items() if one and one.record.digest != _digest(sources[name])]
+        wrong = [name for name, one in stats.items() if one and one.record.digest != digest_of(sources[name])]
         for count, pages in sorted(copies.items()):
             self._go_on(f"{pages:,} pages have {count} copies")
         self._go_on(
@@ -262,7 +263,7 @@ class Story:
                 self._go_on(f"{name}: {message_of(error)}")
                 read_bytes, digest = 0, b""
             size += read_bytes
-            if digest != _digest(sources[name]):
+            if digest != digest_of(sources[name]):
                 wrong.append(name)
         self._go_on(_pace(size, time.monotonic() - began_s))
         return wrong
@@ -448,10 +449,6 @@ def _pace(size: int, took_s: float) -> str:
 
 def _live_copies(page: PageStat | None) -> int:
     return sum(holder.state == "alive" for holder in page.holders) if page else 0
-
-
-def _digest(path: Path) -> bytes:
-    return bytes(blake3(path.read_bytes()).digest())
 
 
 def _keep_logs(logs: Path) -> None:

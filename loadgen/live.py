@@ -8,7 +8,6 @@ import os
 import sys
 from collections import deque
 from itertools import pairwise
-from types import TracebackType
 from typing import Final
 
 from rich.console import Console, Group
@@ -47,9 +46,7 @@ class LiveTable:
             self._live.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._live.stop()
         if _show_cursor in interrupts.leftovers:
             interrupts.leftovers.remove(_show_cursor)

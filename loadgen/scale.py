@@ -12,6 +12,7 @@ import click
 import dws
 from dws.errors import DwsError
 from dws.primitives.grouping import grouped
+from dws.primitives.plurals import counted
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_BYTES
 from dws.supervisor.options import ClusterOptions
@@ -62,7 +63,7 @@ def scale(webservers: Sequence[int], plan: Plan, pages: int, page_bytes: int, sa
 
 def _add_step(found: Scaling, count: int, say: Say) -> None:
     copies = min(COPIES, count)
-    say(f"{count} web server{'s' if count > 1 else ''}, {copies} cop{'ies' if copies > 1 else 'y'} …")
+    say(f"{counted(count, 'web server')}, {counted(copies, 'copy')} …")
     report = _one(count, copies, found.plan, found.pages, found.page_bytes)
     if report.interrupted:
         raise KeyboardInterrupt

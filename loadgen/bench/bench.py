@@ -1,6 +1,6 @@
 """The bench: rounds of everything, then what it comes to.
 
-What lives here: the order, and how a run ends. What must not: measuring (stages), judging (figures).
+What lives here: the order, and how a run ends. What must not: measuring (run), judging (figures).
 """
 
 import os

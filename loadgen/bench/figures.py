@@ -1,6 +1,6 @@
 """What rounds of measurements come to: medians, spreads, ratios, and whether they can be believed.
 
-What lives here: pure computations on what was measured. What must not: running anything (stages), how
+What lives here: pure computations on what was measured. What must not: running anything (run), how
 it looks (text, html).
 """
 
@@ -115,7 +115,6 @@ class Result(Struct):
     doubts: list[str] = []
     started: str = ""
     command: list[str] = []
-    title: str = ""
     seed: int = 1
 
 

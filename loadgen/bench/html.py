@@ -16,7 +16,7 @@ _FULL: Final = 2.0
 
 
 def to_html(result: Result) -> str:
-    title = result.title or "dws compared with other servers"
+    title = "dws compared with other servers"
     machine = result.machine
     sub = f"{machine.cores} cores, {machine.processor}; {result.rounds} rounds of {result.seconds:g} s each."
     figures = html_table(result_rows(result), left=(0, 4), wrap=(4,))

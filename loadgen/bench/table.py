@@ -1,6 +1,6 @@
 """What is measured and what is wanted of it: the keys, their titles, the goals.
 
-What lives here: the list. What must not: measuring (stages), judging (figures).
+What lives here: the list. What must not: measuring (run), judging (figures).
 """
 
 from typing import Final

@@ -14,8 +14,9 @@ from loadgen.histogram import Histogram
 from loadgen.measured import NodeSample, NodeUse
 from loadgen.reports import html_page
 from loadgen.reports.analysis import Summary, response_times, summarise
+from loadgen.reports.comparing import Comparison, cells, conclusion
 from loadgen.reports.html_charts import Band, Bar, Line, Point, bars, line_chart, style, text
-from loadgen.reports.html_page import figure, html_table, pair, repeat, section, tiles
+from loadgen.reports.html_page import facts, figure, html_table, pair, repeat, section, tiles
 from loadgen.reports.report import Report
 from loadgen.reports.text import (
     died_text,
@@ -382,3 +383,38 @@ def _repeat(report: Report) -> str:
 
 def _in_ms(time_s: float | None) -> float | None:
     return None if time_s is None else time_s * 1000
+
+
+def comparison_html(comparison: Comparison, first: Report, second: Report) -> str:
+    """Two runs side by side as one file: what changed, then both in the same charts."""
+    names, reports = comparison.names, (first, second)
+    heading = conclusion(comparison).rstrip(".")
+    marks = [("warn", caveat) for caveat in comparison.caveats] or [
+        ("ok", "Both runs used the same load and machine, and neither was limited by the generator.")
+    ]
+    loads = [(name, headline(report).split("\n")[0]) for name, report in zip(names, reports, strict=True)]
+    parts = [
+        html_page.head("dws-loadgen · comparison", heading, f"{first.started} and {second.started}"),
+        html_page.verdict_list(marks),
+        section("Results", html_table(cells(comparison), left=(0, 4))),
+        _over_time("Requests per second over time", names, reports),
+        spectrum([(name, response_times(it.clients)) for name, it in zip(names, reports, strict=True)]),
+        section("Load settings", facts(loads)),
+    ]
+    return html_page.page(heading, "".join(parts))
+
+
+def _over_time(heading: str, names: tuple[str, str], reports: tuple[Report, Report]) -> str:
+    lines = [
+        Line(name, _rates(report), style(number))
+        for number, (name, report) in enumerate(zip(names, reports, strict=True))
+    ]
+    if not all(line.points for line in lines):
+        return ""
+    return figure("Throughput over time", "Requests per second.", line_chart(heading, lines))
+
+
+def _rates(report: Report) -> list[Point]:
+    end_s = summarise(report).together.elapsed_s
+    spans = [(one, length_s(one, end_s)) for one in slices_of(report)]
+    return [(one.at_s + took_s / 2, one.requests / took_s) for one, took_s in spans if took_s > 0]

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.primitives.plurals import counted
 from loadgen.measured import ClientResult, NodeUse
 from loadgen.plan import CLIENTS_MAX, Plan
 from loadgen.reports.analysis import summarise
@@ -126,9 +127,7 @@ def _doubts(report: Report) -> list[Limit]:
 
 
 def _where(report: Report) -> str:
-    clients = (
-        f"{len(report.clients)} client{'s' if len(report.clients) != 1 else ''}, seed {report.plan.seed}"
-    )
+    clients = f"{counted(len(report.clients), 'client')}, seed {report.plan.seed}"
     if report.machine is None:
         return clients
     return f"{clients}, {report.machine.cores} cores, {report.machine.platform}"

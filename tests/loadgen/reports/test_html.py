@@ -26,8 +26,7 @@ from loadgen.reports import html_report
 from loadgen.reports.analysis import summarise
 from loadgen.reports.comparing import compare
 from loadgen.reports.html_charts import Bar, Line, bars, line_chart, text
-from loadgen.reports.html_compare import to_html as compared_html
-from loadgen.reports.html_report import to_html
+from loadgen.reports.html_report import comparison_html, to_html
 from loadgen.reports.record import Check
 from loadgen.reports.report import Report, from_json, to_json
 from tests.loadgen.builders import times_ms
@@ -167,7 +166,7 @@ def test_html_report_escapes_names_and_failure_messages() -> None:
     assert "<script" not in source and "\x00" not in source and "\x1b" not in source
     assert page.text.count("<script>alert('x')</script>") >= 6
     comparison = compare(report(HOSTILE), report(), (HOSTILE, "b"))
-    assert "<script" not in compared_html(comparison, report(HOSTILE), report())
+    assert "<script" not in comparison_html(comparison, report(HOSTILE), report())
 
 
 @pytest.mark.parametrize(
@@ -185,7 +184,7 @@ def test_html_report_escapes_names_and_failure_messages() -> None:
 def test_nearly_empty_reports_render_as_valid_html(bare: Report) -> None:
     checked(to_html(bare))
     checked(to_html(from_json(to_json(bare))))
-    checked(compared_html(compare(bare, bare, ("a", "b")), bare, bare))
+    checked(comparison_html(compare(bare, bare, ("a", "b")), bare, bare))
 
 
 def test_title_summarises_throughput_and_failures() -> None:
@@ -203,13 +202,13 @@ def test_charts_omit_a_very_short_final_slice() -> None:
 def test_comparison_highlights_worse_values_but_not_unchanged_values() -> None:
     slow = report()
     slow.clients[0].elapsed_s = 20.0
-    source = compared_html(compare(report(), slow, ("a", "b")), report(), slow)
+    source = comparison_html(compare(report(), slow, ("a", "b")), report(), slow)
     assert '<td class="l worse">worse</td>' in source and '<td class="l">≈</td>' in source
 
 
 def test_html_comparison_shows_the_verdict_and_caveats() -> None:
     first, second = report(), report("web-9")
-    page = checked(compared_html(compare(first, second, ("a.json", "b.json")), first, second))
+    page = checked(comparison_html(compare(first, second, ("a.json", "b.json")), first, second))
     assert "b.json is about as fast as a.json (ratio 1.00)" in page.text
     assert "The machines differ" in page.text
 
