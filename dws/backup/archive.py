@@ -96,7 +96,7 @@ class Archive(BackupReader):
                 last = line
             end = _decoded(msgspec.json.Decoder(BackupFooter).decode, last, file)
             if (expected := end.pages + end.locked_versions) != number - 1:
-                raise DwsError(f"{file.name} lists {number - 1:,} pages, but its footer says {expected:,}")
+                raise DwsError(f"{file.name} lists {number - 1:,} files, but its footer says {expected:,}")
 
     def end(self, backup: str) -> BackupFooter:
         with self._manifest(backup).open("rb") as file:

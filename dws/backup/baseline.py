@@ -40,7 +40,7 @@ def describe_loss(archive: Backups, baseline: str, backup: str) -> str:
     lost, total = count_lost(archive.entries(baseline), archive.entries(backup), now)
     if 2 * lost <= total:
         return ""
-    return f"backup {backup} lacks {lost:,} of the {total:,} pages of backup {baseline}"
+    return f"backup {backup} lacks {lost:,} of the {total:,} files of backup {baseline}"
 
 
 def backup_to_restore(archive: BackupReader, at: str) -> str:

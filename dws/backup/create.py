@@ -59,7 +59,7 @@ class BackupResult(Struct, frozen=True):
         if count := self.end.unreadable:
             found.append(
                 f"the backup lacks {count:,} unreadable version{'s' * (count > 1)}; `dws doctor` shows the"
-                " cause. Pruning spares the last backup that has each such page"
+                " cause. Pruning spares the last backup that has each such file"
             )
         if not self.end.one_moment:
             found.append(
@@ -79,7 +79,7 @@ class BackupResult(Struct, frozen=True):
         if self.lost:
             found.append(
                 f"older backups need files that are missing or damaged ({len(self.lost):,}, such as"
-                f" {self.lost[0]}); the new backup does not. `dws restore --verify` lists the affected pages"
+                f" {self.lost[0]}); the new backup does not. `dws restore --verify` lists the affected files"
             )
         if self.is_prune_refused:
             cause = f"{self.loss}, so " if self.loss else ""
@@ -160,7 +160,7 @@ def prune(archive: BackupWriter, keep: Retention, *, force: bool) -> int:
     if newest != archive.baseline():
         if not force:
             raise Conflict(
-                f"the newest backup, {newest}, may have lost most pages or be incomplete, so no old"
+                f"the newest backup, {newest}, may have lost most files or be incomplete, so no old"
                 " backup was deleted; add --force-prune to delete them"
             )
         archive.set_baseline(newest)

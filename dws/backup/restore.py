@@ -136,7 +136,7 @@ class Restore(Plan[_Batch]):
         for page in self._postponed:
             if exposed := self.config.guards.exposed_by(page.name):
                 self.warn(
-                    f"{page.name} is not restored, because that would publish newer pages such as {exposed};"
+                    f"{page.name} is not restored, because that would publish newer files such as {exposed};"
                     " remove those, or use --allow-public"
                 )
                 yield _reported(PlannedRestore(entry, Outcome.WITHHELD) for entry in page.entries)

@@ -218,7 +218,7 @@ class ConfigRestore:
         foreign = foreign_buckets(job, self._saved_config, live)
         for name in sorted(live.buckets.keys() - foreign):
             if due := self._expired_by(live.buckets[name]):
-                text = "a lifecycle rule whose date has passed would at once remove restored pages such as"
+                text = "a lifecycle rule whose date has passed would at once remove restored files such as"
                 remedy = f"remove that rule from the bucket {name!r}, or name other folders to restore"
                 yield Hazard(ErrorReason.LOSS, text, sorted(set(due.values())), remedy)
         if job.archive.cluster(job.backup) == job.status.cluster.hex():
@@ -339,7 +339,7 @@ class ConfigRestore:
                 for prefix in filter(self._job.overlaps, required_prefixes(entry.extra)):
                     if top_folder(prefix) not in self._foreign:
                         raise Refused(
-                            f"cannot restore pages of {prefix} without the setting {name}; set that again"
+                            f"cannot restore files of {prefix} without the setting {name}; set that again"
                         )
 
     def _store_missing(self, actions: dict[str, Outcome]) -> set[str]:
@@ -392,7 +392,7 @@ class ConfigRestore:
 
     def _warn_of_foreign(self, name: str) -> None:
         self._job.warn_once(
-            f"the pages, keys and domains of the backup's {name!r} are not restored, because a different"
+            f"the files, keys and domains of the backup's {name!r} are not restored, because a different"
             f" bucket now has that name; if both have the same owner, use --merge-bucket {name}"
         )
 
@@ -483,13 +483,13 @@ class ConfigRestore:
         if saved.lifecycle and self._has_pages(name):
             self._job.warn_once(
                 f"the lifecycle rules of the bucket {name!r} are not restored, because they could remove the"
-                " pages that its folder already has; set them with `dws bucket set`"
+                " files that its folder already has; set them with `dws bucket set`"
             )
             return replace(bucket, lifecycle=())
         if due := self._expired_by(bucket):
             self._job.warn_once(
                 f"a lifecycle rule of {name!r} is now disabled, because its date has passed and it would"
-                f" remove restored pages such as {min(due.values())}"
+                f" remove restored files such as {min(due.values())}"
             )
         rules = (replace(it, is_enabled=False) if it in due else it for it in bucket.lifecycle)
         return replace(bucket, lifecycle=tuple(rules))

@@ -156,13 +156,13 @@ def _objection(before: Readers, after: Readers, name: str, is_preview: bool = Fa
     password = setting_for(before.config, name, is_preview)
     if password and not setting_for(after.config, name, is_preview):
         return (
-            f"the pages that the password of {password.prefix} protected are not restored, because it is not"
+            f"the files that the password of {password.prefix} protected are not restored, because it is not"
             " set here; run `dws password set` first, or use --allow-public"
         )
     for prefix in before.config.private:
         if is_below(name, prefix) and visibility(after.config, name) is not Visibility.CLOSED:
             return (
-                f"the pages below {prefix} are not restored, because the balancer's `private` setting"
+                f"the files below {prefix} are not restored, because the balancer's `private` setting"
                 " closed them and does not do so here; add the prefix to it, or use --allow-public"
             )
     return _exposure(before, after, name) or _opened_bucket(before, after, name)
@@ -184,18 +184,18 @@ def _exposure(before: Readers, after: Readers, name: str) -> str:
     if is_rules_file(guard) and not is_in_site(after.config.buckets, guard):
         ignored = "_redirects rules" if found.barrier is Barrier.RULE else "passwords in its _headers files"
         return (
-            f"the pages of the bucket {top_folder(name)!r} are not restored, because it is not a site here"
+            f"the files of the bucket {top_folder(name)!r} are not restored, because it is not a site here"
             f" and would ignore the {ignored}; run `dws bucket set` with --site, or use --allow-public to"
             " restore them anyway"
         )
     return (
-        f"the pages that {guard} protected are not restored, because it is missing or weaker here;"
+        f"the files that {guard} protected are not restored, because it is missing or weaker here;"
         " restore it first, if need be with --overwrite or --at, or use --allow-public"
     )
 
 
 def _was_private(name: str) -> str:
     return (
-        f"the pages of the bucket {folder_of(name)!r} are not restored, because they were private in the"
+        f"the files of the bucket {folder_of(name)!r} are not restored, because they were private in the"
         " backup and would be public here; use --allow-public to restore them anyway"
     )

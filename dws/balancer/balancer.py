@@ -452,7 +452,7 @@ class Balancer:
             if self.health.beat(server, event.beat, now) and server not in changed:
                 changed.append(server)
             if server.set_disk_full(event.beat.disk_full):
-                what = "is full: it gets no new pages" if server.disk_full else "has free space again"
+                what = "is full: it gets no new files" if server.disk_full else "has free space again"
                 effects.append(
                     Log("warning" if server.disk_full else "info", f"the disk of {server.name} {what}")
                 )
@@ -570,7 +570,7 @@ class Balancer:
     def _copies_changed(self, event: CopiesChanged, now: float) -> Effects:
         self.members.copies = event.copies
         self.surplus.disturbed(now)
-        return [Log("info", f"the number of copies of each page is now {event.copies}")]
+        return [Log("info", f"the number of copies of each file is now {event.copies}")]
 
     def _tick(self, event: Tick, now: float) -> Effects:
         is_between_ticks = self.wake_at() <= now < self._next_tick

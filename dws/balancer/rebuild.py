@@ -45,7 +45,7 @@ BUCKETS_AT_ONCE: Final = 4
 #: The interval between progress messages.
 PROGRESS_S: Final = 5.0
 _NOT_RECOVERED: Final = (
-    "a rebuild cannot recover expiry times: pages that were put with --keep are now permanent. Pages stored"
+    "a rebuild cannot recover expiry times: files that were put with --keep are now permanent. Files stored"
     " by earlier releases of dws may also have lost their --copies. `dws restore DIR --overwrite` sets both"
     " from a backup"
 )
@@ -259,7 +259,7 @@ class Rebuild:
             position.retry_at = now + _RETRY_S
             return []
         if answer.after and answer.after <= position.cursor:
-            source.skip_reason = f"listing its pages makes no progress in hash bucket {bucket}"
+            source.skip_reason = f"listing its files makes no progress in hash bucket {bucket}"
             text = f"skipped {source.hello.name}: {source.skip_reason}. Restart or repair that server"
             return [Log("error", text)]
         source.heard_at = self._news_at = now
@@ -322,7 +322,7 @@ class Rebuild:
         silent_s = now - source.heard_at
         if source.awaited and silent_s >= self._config.rebuild_absent_s:
             source.absent = True
-            text = f"{source.hello.name} has sent none of its page list for {silent_s:.0f} s: "
+            text = f"{source.hello.name} has sent none of its file list for {silent_s:.0f} s: "
             effects.append(Log("warning", f"{text}it is skipped unless it responds before the rebuild ends"))
         return effects
 
@@ -342,7 +342,7 @@ class Rebuild:
             text += f"{timeout_s:.0f} s without a response"
         if not awaited and not self._read():
             missing = ", ".join([*self._skipped(), *self._never_connected()]) or "web servers"
-            text = f"no web server has sent its list of pages yet; waiting for {missing}: start them"
+            text = f"no web server has sent its list of files yet; waiting for {missing}: start them"
         elif self._never_connected():
             text += f"; not connected: {', '.join(self._never_connected())}"
         return [Log("info", f"{text}. Ctrl-C cancels the rebuild without changing anything")]
@@ -361,7 +361,7 @@ class Rebuild:
     def _summary(self, pages: int) -> Effects:
         absent = [*self._skipped(), *self._never_connected()]
         effects: Effects = [
-            Log("info", f"rebuilt from {len(self._read())} servers: {pages} pages"),
+            Log("info", f"rebuilt from {len(self._read())} servers: {pages} files"),
             Log("warning", _NOT_RECOVERED),
         ]
         if absent:

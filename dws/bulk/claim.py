@@ -136,7 +136,7 @@ class Claim:
             page = self._change.page
             await (self._store(0.0, version) if earlier else self._client.remove([page]))
             await self._client.internal.runner.sleep(random.uniform(0, 2 * _POLL_S))
-        raise Busy("other changes to the same pages keep starting; try again later")
+        raise Busy("other changes to the same files keep starting; try again later")
 
     def _rivals(self, records: _Records) -> _Records:
         return {it: version for it, version in records.items() if it.excludes(self._change)}
@@ -145,7 +145,7 @@ class Claim:
         """Wait until the owners of overlapping changes have expired. Raise Busy if one is alive."""
         records = await _read(self._client)
         if self._rivals(records):
-            self._warn(f"waiting up to {OWNED_S:g} s to see if an earlier change of these pages still runs")
+            self._warn(f"waiting up to {OWNED_S:g} s to see if an earlier change of these files still runs")
         while rivals := self._rivals(records):
             await self._client.internal.runner.sleep(_POLL_S)
             records = await _read(self._client)

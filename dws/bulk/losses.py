@@ -54,7 +54,7 @@ async def each_lost(client: ClientCalls, target: str, take: Callable[[PageVersio
             f"cannot tell what is lost without these web servers: {absent}; bring them back, or give them"
             " up with `dws host remove` or `dws node forget`"
             if absent
-            else "cannot tell what is lost until every web server has reported its pages; try again soon"
+            else "cannot tell what is lost until every web server has reported its files; try again soon"
         )
     for name in dict.fromkeys((target, folder)) if status.page_copies[0] else ():
         async for reply in versions_of(

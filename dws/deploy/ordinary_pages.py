@@ -70,7 +70,7 @@ class OrdinaryPages:
         """Raise Refused if `release`, which consists of these pages, is empty or has a private page."""
         failure, folder = f"cannot activate release {release.number}", f"{self._site}/"
         if not await self.exist():
-            raise Refused(f"{failure}: its pages, stored under {folder} by `dws put`, were deleted")
+            raise Refused(f"{failure}: its files, stored under {folder} by `dws put`, were deleted")
         if not state.hides_pages:
             return
         config = await self._client.internal.config()

@@ -159,7 +159,7 @@ def file_hazards(site: str, heads: Iterable[tuple[str, bytes]], paths: Collectio
         hazards += ineffective_passwords(rule_files, [site + it for it in paths], site)
     for name, rules in Guards(rule_files).password_rules.items():
         if error := next((it.error for it in rules.values() if it.error), ""):
-            text = f"an invalid password would block pages for every visitor ({error})"
+            text = f"an invalid password would block files for every visitor ({error})"
             hazards.append(Hazard(ErrorReason.OUTAGE, text, [name], "correct that file", ALLOW_LOSSES))
     return hazards
 

@@ -519,18 +519,18 @@ class Site:
             self._notify(warning)
         if not release.manifest and before.hides_pages:
             self._notify(
-                f"release {step.number} serves all pages stored below {self.prefix}/ by `dws put` or S3,"
+                f"release {step.number} serves all files stored below {self.prefix}/ by `dws put` or S3,"
                 " including any that were added after the first deploy"
             )
         elif release.manifest and before.current and not before.hides_pages:
             self._notify(
                 f"visitors get the {counted(release.files, 'file')} of release {step.number} instead of all"
-                f" pages stored below {self.prefix}/ by `dws put` or S3"
+                f" files stored below {self.prefix}/ by `dws put` or S3"
             )
         has_pages = result.state.hides_pages and not all(it.manifest for it in result.state.releases)
         if step.grace_s == 0 and has_pages:
             self._notify(
-                f"pages stored below {self.prefix}/ by `dws put` or S3 remain, and a public bucket serves"
+                f"files stored below {self.prefix}/ by `dws put` or S3 remain, and a public bucket serves"
                 " them over S3 until `dws rm` removes them"
             )
         if result.hosts_behind:

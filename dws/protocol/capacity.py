@@ -158,8 +158,8 @@ def drain_obstacle(
     needs.append((copies, data_bytes_of(status) + max(0, extra_bytes)))
     if short_bytes := max(Capacity.of(staying, own).shortfall_bytes(size_bytes) for own, size_bytes in needs):
         return (
-            f"the other web servers lack the space for {short_bytes:,} bytes of pages, if uploads are to"
-            " continue. First add a disk or a host, or remove pages and purge their history"
+            f"the other web servers lack the space for {short_bytes:,} bytes of files, if uploads are to"
+            " continue. First add a disk or a host, or remove files and purge their history"
         )
     return ""
 

@@ -85,7 +85,7 @@ def check_name(name: str) -> None:
     """Raise BadName, with the reason, if `name` is not a valid page name."""
     reason = name_error(name)
     if reason:
-        raise BadName(f"page name {name[:80]!r}: {reason}")
+        raise BadName(f"file name {name[:80]!r}: {reason}")
 
 
 def name_error(name: str) -> str | None:
@@ -156,7 +156,7 @@ def reserved_app_prefix(name: str) -> str:
 def normalize_prefix(text: str) -> str:
     """Normalize a prefix such as `site` or `//site/./` to `/site/`. Raise ValueError if it is invalid."""
     if not text.strip():
-        raise ValueError("expected a page name prefix such as /site/, or / for all pages")
+        raise ValueError("expected a name prefix such as /site/, or / for all files")
     segments = [segment for segment in text.strip().split("/") if segment not in ("", ".")]
     prefix = "".join(f"/{segment}" for segment in segments) + "/"
     # Validate the prefix inside a dummy name, so that reserved prefixes are accepted too.
@@ -184,7 +184,7 @@ def check_path(site: str, path: str) -> None:
     """Raise BadName if `path` is not a valid path for a file in a release of `site`."""
     name = site + path if path.startswith("/") else path
     if reason := site_name_error(name):
-        raise BadName(f"page name {name[:80]!r}: {reason}")
+        raise BadName(f"file name {name[:80]!r}: {reason}")
 
 
 def is_below(name: str, prefix: str) -> bool:

@@ -127,7 +127,7 @@ def check_changeable(name: str, kinds: Kinds = DATA - RELEASES) -> None:
         )
     else:
         reason = f"reserved for {kind.description}; choose another name"
-    raise BadName(f"page name {name[:80]!r}: {reason}")
+    raise BadName(f"file name {name[:80]!r}: {reason}")
 
 
 def _reserved_folder(name: str) -> str:

@@ -55,7 +55,7 @@ def first_page_at(at: float) -> str:
 def time_of(page: str) -> float:
     """Return the Unix time in the name of an entry's page. Raises BadName."""
     if not (found := re.match(f"{AUDIT_PREFIX}([0-9]{{17}})-", page)):
-        raise BadName(f"page name {page[:80]!r}: the name of an audit entry must start with its time")
+        raise BadName(f"file name {page[:80]!r}: the name of an audit entry must start with its time")
     return int(found[1]) / 1e6
 
 

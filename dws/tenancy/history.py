@@ -102,7 +102,7 @@ def history_of(buckets: Mapping[str, Bucket], folder: str) -> HistoryPolicy:
 
 
 def removed_during_upload(name: str) -> Refused:
-    return Refused(f"the bucket of {name} was removed during the upload; upload the page again")
+    return Refused(f"the bucket of {name} was removed during the upload; upload the file again")
 
 
 def default_history_s(setting: str) -> float:

@@ -57,7 +57,7 @@ def check_removable(
         has_pages: True if its folder has any page. `pages` omits those that count towards no quota.
     """
     if size_bytes or has_pages:
-        held = f"{pages:,} pages and {size_bytes:,} bytes, counting any unfinished uploads"
+        held = f"{pages:,} files and {size_bytes:,} bytes, counting any unfinished uploads"
         advice = f"`dws bucket rm -r {name}` removes it with its files, domains and keys"
         if not pages and size_bytes:
             advice = f"`dws bucket abort-uploads {shlex.quote(name)}` aborts its unfinished uploads"

@@ -170,7 +170,7 @@ class _Assembly:
     def _stage(self, piece: Piece, now: float) -> None:
         request, page, offset, length = self.request, piece.page, piece.offset, len(piece.data)
         if self._staging.have(request.batch, page) != offset:
-            raise NotHeld("a byte range to copy does not start where the new page's data so far ends")
+            raise NotHeld("a byte range to copy does not start where the new file's data so far ends")
         first = min(length, CHUNK_BYTES - offset % CHUNK_BYTES)
         parts = [StagePart(page, offset, first)]
         if first < length:
@@ -208,7 +208,7 @@ class _Assembly:
         """Send the server-side copy's result, or else its progress, to the client if one is waiting."""
         if self.token is None:
             return
-        waiting = error_reply(TryAgain.code, "still waiting for data from the source pages")
+        waiting = error_reply(TryAgain.code, "still waiting for data from the source files")
         progress = Assembled(self._done_bytes()) if self.has_progress else waiting
         self._effects.append(Answer(self.token, self.result or progress))
         self.token, self.has_progress = None, False
@@ -261,7 +261,7 @@ class Assemblies:
         self._staging.open(peer, request, now)
         known = next((each for each in self._running.values() if each.request.batch == request.batch), None)
         if known is None and len(self._running) >= ASSEMBLIES_MAX:
-            raise TryAgain(f"too many server-side page copies at once (limit: {ASSEMBLIES_MAX}); retry later")
+            raise TryAgain(f"too many server-side file copies at once (limit: {ASSEMBLIES_MAX}); retry later")
         if known is not None:
             if known.request == request:
                 return known
@@ -379,11 +379,11 @@ def _ending_on_error(assembly: _Assembly) -> Iterator[None]:
 
 def _check_parts(parts: list[AssemblePart]) -> None:
     if any(part.span.size < 0 or (part.alone and part.offset) for part in parts):
-        raise BadRequest("a byte range to copy ends before it starts, or fills a page but not from offset 0")
+        raise BadRequest("a byte range to copy ends before it starts, or fills a file but not from offset 0")
     for before, part in itertools.pairwise(parts):
         joins = part.offset == before.offset + before.span.size and not (before.alone or part.alone)
         if part.page < before.page or (part.page == before.page and not joins):
-            raise BadRequest("byte ranges to copy must be ordered by target page, with no gaps or overlaps")
+            raise BadRequest("byte ranges to copy must be ordered by target file, with no gaps or overlaps")
 
 
 def look_up(locate: Locate, tag: Purpose, leader: int) -> Report:
@@ -394,7 +394,7 @@ def look_up(locate: Locate, tag: Purpose, leader: int) -> Report:
 def located_in(reply: Any, names: int) -> Located:
     """Return the result of `look_up` for this many names. Raises DwsError."""
     if reply is None:
-        raise Unreachable("the balancer did not respond when a web server looked up the pages to copy from")
+        raise Unreachable("the balancer did not respond when a web server looked up the files to copy from")
     try:
         answer = decode_balancer_reply(reply.reply) if isinstance(reply, RelayReply) else reply
     except MalformedMessage as error:

@@ -177,7 +177,7 @@ class Copying:
 
     def _fetched(self, group: list[Record], answer: Fetched, data: memoryview) -> Effects:
         if len(answer.sizes) != len(group) or sum(max(0, size) for size in answer.sizes) != len(data):
-            raise CopyError("cannot copy pages: the source server's reply does not match the requested pages")
+            raise CopyError("cannot copy files: the source server's reply does not match the requested files")
         effects: Effects = []
         begin = 0
         for record, size in zip(group, answer.sizes, strict=True):
@@ -226,7 +226,7 @@ class Copying:
             return []
         self._line.reset()
         if not self._has_replied:
-            raise CopyError(f"cannot copy pages: {self.source.name} does not respond")
+            raise CopyError(f"cannot copy files: {self.source.name} does not respond")
         self._has_replied = False
         self.cancel()
         self._share = Share(self._line)

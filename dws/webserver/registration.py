@@ -305,4 +305,4 @@ def changes_after(store: PageStore, since: int) -> list[Change]:
 def _refusal_in(error: Error) -> str:
     if error.code != WrongCluster.code:
         return error.text
-    return f"{error.text}; no pages were deleted. Start the balancer with the right catalog, or use --rebuild"
+    return f"{error.text}; no files were deleted. Start the balancer with the right catalog, or use --rebuild"

@@ -149,7 +149,7 @@ class Staging:
         """Fill page number `page` of an upload with a hard link to an already stored page, instead of
         uploaded data. Raises NotHeld if the upload has ended or already has data for the page."""
         if batch not in self._uploads or self.have(batch, page):
-            raise NotHeld("the upload ended or got other data while a page was being hard-linked into it")
+            raise NotHeld("the upload ended or got other data while a file was being hard-linked into it")
         size, digest = link.origin.size, link.origin.digest
         staged = _Page(size, handle=link.handle, digest=digest, known_list=link.digest_list)
         self._uploads[batch].pages[page] = staged
@@ -272,7 +272,7 @@ def _check_part(part: StagePart) -> None:
     if part.offset % CHUNK_BYTES + part.length > CHUNK_BYTES or empty_tail:
         raise BadRequest(f"an upload part must not be empty or cross a multiple of {CHUNK_BYTES} bytes")
     if part.offset + part.length > PAGE_MAX_BYTES:
-        raise OverBound(f"page is too large (limit: {PAGE_MAX_BYTES:,} bytes)")
+        raise OverBound(f"the file is too large (limit: {PAGE_MAX_BYTES:,} bytes)")
 
 
 def _new_memory_bytes(upload: Upload, parts: list[StagePart]) -> int:

@@ -90,7 +90,7 @@ def test_incomplete_or_invalid_manifest_raises_an_error(archive: WritableArchive
     lines = path.read_bytes().splitlines(keepends=True)
     for changed, said in (
         (lines[:-1], "last line is not a valid backup manifest line"),
-        (lines[:1] + lines[2:], "lists 1 pages, but its footer says 2"),
+        (lines[:1] + lines[2:], "lists 1 files, but its footer says 2"),
         ([lines[0], b'{"name": 7}\n', *lines[2:]], "line 2 is not a valid backup manifest line"),
         ([b'{"dws_backup":4,"cluster":""}\n', *lines[1:]], "requires a newer dws release"),
         ([], "line 1 is not"),

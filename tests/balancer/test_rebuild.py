@@ -171,7 +171,7 @@ def test_skipped_server_is_read_if_it_responds_before_the_rebuild_ends(site: Sit
     site.hello("web-2", record("/a", 9))
     site.wait(3 * CONFIG.rebuild_absent_s)
     assert site.result is None, "never a catalog made of nothing"
-    assert site.told("info", "no web server has sent its list of pages")
+    assert site.told("info", "no web server has sent its list of files")
     assert len(site.told("warning", "skipped")) == 2
     site.silent.clear()
     site.wait(CONFIG.rebuild_quiet_s + 6.0)

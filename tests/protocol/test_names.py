@@ -83,7 +83,7 @@ def test_valid_page_names_are_accepted(name: str) -> None:
 )
 def test_invalid_page_name_is_refused_with_the_violated_rule(name: str, rule: str) -> None:
     assert rule in str(name_error(name))
-    with pytest.raises(BadName, match=r"page name '.*"):
+    with pytest.raises(BadName, match=r"file name '.*"):
         check_name(name)
 
 

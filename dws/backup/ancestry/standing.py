@@ -130,7 +130,7 @@ def describe_dispute(archive: Backups) -> str:
     return (
         f"backup {backup} may come from a clone or a rehearsal: at"
         f" {datetime.fromtimestamp(dispute.at, UTC):%F %R} UTC, a backup of another copy of the cluster was"
-        f" refused on {dispute.host!r}, and {dispute.pages:,} of that copy's pages were not saved"
+        f" refused on {dispute.host!r}, and {dispute.pages:,} of that copy's files were not saved"
     )
 
 

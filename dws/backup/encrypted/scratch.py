@@ -31,7 +31,7 @@ def scratch_database() -> Iterator[sqlite3.Connection]:
         database.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{cache_kib}")
         yield database
     except sqlite3.OperationalError as error:
-        remedy = "set TMPDIR to a writable directory with 1.5 KB of free space per page"
+        remedy = "set TMPDIR to a writable directory with 1.5 KB of free space per stored file"
         raise DwsError(f"cannot write the temporary index: {error}; {remedy}") from error
     finally:
         with _lookups:

@@ -48,14 +48,14 @@ def complete(plan: RecoveryPlan, reporter: Reporter) -> None:
                     f"{text}, so this host serves nothing yet. Repeat the command when the cause is fixed, or"
                     " with --allow-incomplete to serve the rest. On an empty host, --at chooses a backup"
                 )
-            reporter.warn(f"{text}; `dws restore --at` can add missing pages from an earlier backup")
+            reporter.warn(f"{text}; `dws restore --at` can add missing files from an earlier backup")
         note_restore(client, reader, backup, reporter)
         if plan.recovery_key:
             install_key(client, plan.recovery_key, ClusterKeys.load(directory.keys), replace=True)
     if restore.fewer_copies:
         reporter.warn(
-            f"pages that asked for more copies than this host has disks: {restore.fewer_copies:,}; add hosts,"
-            " and then put those pages again with --copies"
+            f"files that asked for more copies than this host has disks: {restore.fewer_copies:,}; add hosts,"
+            " and then put those files again with --copies"
         )
     with as_owner(directory.roster_file):
         save_document(directory.recovery_file, replace(plan.record, is_finished=True))
@@ -64,7 +64,7 @@ def complete(plan: RecoveryPlan, reporter: Reporter) -> None:
 def _gaps(reader: BackupReader, backup: str, restore: Restore, counts: Counter[Outcome]) -> Iterator[str]:
     """Yield a description of each kind of thing that the lost cluster had, and this one lacks."""
     for outcome in sorted(counts.keys() & LEFT_OUT):
-        yield f"pages left out as `{outcome}`: {counts[outcome]:,}"
+        yield f"files left out as `{outcome}`: {counts[outcome]:,}"
     if unreadable := reader.end(backup).unreadable:
         yield f"versions that the backup could not read: {unreadable:,}"
     if restore.incomplete:
@@ -75,7 +75,7 @@ def _await_web_servers(directory: HostDirectory) -> None:
     deadline = time.monotonic() + _START_S
     while obstacle := _obstacle(directory):
         if time.monotonic() > deadline:
-            raise TimedOut(f"the host cannot store pages after {_START_S:g} s: {obstacle}; see its log")
+            raise TimedOut(f"the host cannot store files after {_START_S:g} s: {obstacle}; see its log")
         time.sleep(_POLL_S)
 
 

@@ -74,7 +74,7 @@ class RecoveryPlan:
 def earlier_recovery(directory: HostDirectory, request: RecoveryRequest) -> RecoveryRecord | None:
     """Return this recovery's record, or None for an empty host. Raise Refused if the host has other data."""
     record = recovery_of(directory)
-    remedy = "Recover into an empty directory, or add the backup's pages to this cluster with `dws restore`"
+    remedy = "Recover into an empty directory, or add the backup's files to this cluster with `dws restore`"
     if record is None:
         if directory.roster():
             raise Refused(f"--from-backup needs an empty host, but {directory.path} has a cluster. {remedy}")

@@ -127,7 +127,7 @@ class _Heartbeat:
     def __init__(self) -> None:
         self._next_at = 0.0
 
-    def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "page") -> None:
+    def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "file") -> None:
         self.advance()
 
     def advance(self, items: int = 1, size_bytes: int = 0) -> None:

@@ -154,7 +154,7 @@ class PageEditor:
         if revision is None:
             return
         if revision.is_current or revision.is_marker:
-            what = "a delete marker" if revision.is_marker else "current; remove or replace the page first"
+            what = "a delete marker" if revision.is_marker else "current; remove or replace the file first"
             raise BadRequest(f"cannot purge {self._text(revision)}: it is {what}")
         # A dropped version's lock has ended or was bypassed. It applies again if the version is restored.
         if revision.is_listed:

@@ -93,8 +93,8 @@ class HistoryPlanner:
             max(len(decision.history), len(steps)) > SAFE_PAGES
             and len(encode(decision)) > _DECISION_MAX_BYTES
         ):
-            text = f"the names, metadata and history of these pages exceed {_DECISION_MAX_BYTES:,} bytes"
-            return Error(OverBound.code, f"{text}; change at most {SAFE_PAGES} such pages at once")
+            text = f"the names, metadata and history of these files exceed {_DECISION_MAX_BYTES:,} bytes"
+            return Error(OverBound.code, f"{text}; change at most {SAFE_PAGES} such files at once")
         return None
 
     def _plan_writes(self, decision: Decision, pages: Mapping[str, PutPage], moment: Moment) -> None:

@@ -144,7 +144,7 @@ class Members:
         if refusal := old_peer_refusal(f"the web server {hello.name}", hello.dws_version):
             return refusal
         if not hello.cluster and hello.pages:
-            text = f"{hello.name} has {hello.pages} pages but no cluster id"
+            text = f"{hello.name} has {hello.pages} files but no cluster id"
             return Refused(f"{text}: start the balancer with --rebuild to add them to its catalog")
         if known is not None and hello.incarnation < known.incarnation:
             return Stale(f"a newer run of {hello.name} has registered; is its data directory in use twice?")

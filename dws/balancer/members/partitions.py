@@ -170,7 +170,7 @@ class Partitions:
         self.blocked |= {_pair(state.server, state.other)}
         server, other = self._both(state)
         text = f"{server.name} cannot reach {other.name} at {other.pages_endpoint}, though both are alive"
-        return [Log("warning", f"{text}: new pages will not be replicated between these two servers")]
+        return [Log("warning", f"{text}: new files will not be replicated between these two servers")]
 
     def _unblock(self, state: _PairState, now: float) -> Effects:
         if not state.since:

@@ -28,7 +28,7 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT, bucket_in, bucket_named_by, bucket_page
 
 CLOSED: Final = (
-    "all pages are private and read-only, because the catalog was rebuilt without the current settings of"
+    "all files are private and read-only, because the catalog was rebuilt without the current settings of"
     " some buckets or passwords. Start the missing web servers. If they are gone for good, bring back these"
     " settings with `dws restore DIR /_dws/config`, or with `dws bucket set NAME --private` and"
     " `dws password set`. Then decide for all other folders with `dws bucket set / --private` or `--public`"

@@ -247,7 +247,7 @@ class LateServers:
             effects = next(self._steps, None)
         except _Interrupted as reason:
             self._steps, self._resume_at = self._merge(), now + _RETRY_S
-            return [Log("warning", f"adding the pages that the rebuild missed starts again: {reason}")]
+            return [Log("warning", f"adding the files that the rebuild missed starts again: {reason}")]
         if effects is None:
             self._steps = None
         return effects or []
@@ -327,7 +327,7 @@ class LateServers:
                     self._note_stamped(record)
             if not (after := page.after):
                 return
-        raise _Interrupted(f"{server.name} did not send its list of pages")
+        raise _Interrupted(f"{server.name} did not send its list of files")
 
     def _review(self) -> _Steps:
         """Give the current pages their locks, and hide those that belong to a bucket's predecessor."""
@@ -348,7 +348,7 @@ class LateServers:
 
     def _finish(self, late: list[Server]) -> _Steps:
         if self._was_busy:
-            raise _Interrupted("some of the pages were being written")
+            raise _Interrupted("some of the files were being written")
         if self._closure.is_closed:
             yield from self._commit(Decision(0, bytes(16), 0, [], [], 0.0, reopens=True))
             yield [Log("info", "the cluster no longer waits for missing settings")]

@@ -152,8 +152,8 @@ class Maintenance:
             return None
         which = "; other servers are still syncing" if joining else ""
         return Refused(
-            f"{last:,} pages have no live copy, and {server.name} may have one{which}. Bring it back, or"
-            f" forget it with --force and accept the loss of these pages"
+            f"{last:,} files have no live copy, and {server.name} may have one{which}. Bring it back, or"
+            f" forget it with --force and accept the loss of these files"
         )
 
     def _drain(self, token: int, server: Server, draining: bool, number: int, now: float) -> Effects:

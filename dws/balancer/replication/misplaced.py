@@ -73,7 +73,7 @@ class MisplacedReplicas:
 
     def _waiting_reason(self, away: list[str]) -> str:
         if not self._repair.idle:
-            return "pages with too few copies are repaired first"
+            return "files with too few copies are repaired first"
         if self._queue.pending:
             return self._queue.why
         return f"no server is alive in {names_text(away, _NAMED_MAX)}" if away else ""

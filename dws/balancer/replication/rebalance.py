@@ -132,7 +132,7 @@ class Rebalancer:
 
     def _blocking_work(self) -> str:
         if not self._repair.idle:
-            return "pages with too few copies"
+            return "files with too few copies"
         too_near = self._repair.too_near
         return "misplaced copies" if too_near.jobs or (too_near.pending and not too_near.why) else ""
 
@@ -179,7 +179,7 @@ class Rebalancer:
             if uneven <= EVEN:
                 return self._end(f"the servers are balanced to within {EVEN:.0%}")
             if self._uneven_before is not None and self._uneven_before - uneven < _GAIN:
-                return self._end(f"the servers are as balanced as page sizes allow, within {uneven:.0%}")
+                return self._end(f"the servers are as balanced as file sizes allow, within {uneven:.0%}")
             self._uneven_before = uneven
         free_bytes = {number: self._loads.space(number).spare_bytes for number in full}
         found, wanted = self._repair.replicas.found, self._repair.replicas.wanted

@@ -153,7 +153,7 @@ def validate_names(names: list[str]) -> Error | None:
     for name in names:
         error = name_error(name)
         if error:
-            return Error(BadName.code, f"page name {name[:80]!r}: {error}")
+            return Error(BadName.code, f"file name {name[:80]!r}: {error}")
     return None
 
 
@@ -162,7 +162,7 @@ def validate_targets(pages: Sequence[RemovePage | Step]) -> Error | None:
     conditions: dict[str, int] = {}
     for page in pages:
         if page.condition != ANY and conditions.setdefault(page.name, page.condition) != page.condition:
-            return Error(BadRequest.code, f"page {page.name[:80]!r} is listed with two different conditions")
+            return Error(BadRequest.code, f"file {page.name[:80]!r} is listed with two different conditions")
     return validate_names([page.name for page in pages])
 
 
@@ -178,7 +178,7 @@ def validate_steps(request: Revise) -> Error | None:
     steps_per_page = Counter(step.name for step in request.steps)
     for step in request.steps:
         if step.action not in (Action.CHECK, Action.DISCARD) and not kind_of(step.name).has_history:
-            return Error(BadRequest.code, f"{step.name} is an internal page, which has no history")
+            return Error(BadRequest.code, f"{step.name} is an internal record, which has no history")
         if step.action in _EXCLUSIVE and steps_per_page[step.name] > 1:
             text = f"{step.name} cannot be {_EXCLUSIVE[step.action]} and changed in one request"
             return Error(BadRequest.code, text)
@@ -193,7 +193,7 @@ def validate_pages(request: Reserve) -> Error | None:
     """Return an error if a page of the request has an invalid name, digest, type, size or metadata."""
     names = [page.name for page in request.pages]
     if len(set(names)) != len(names):
-        return Error(BadRequest.code, "a batch must not contain the same page name twice")
+        return Error(BadRequest.code, "a batch must not contain the same file name twice")
     error = validate_names(names)
     if error is not None:
         return error
@@ -208,7 +208,7 @@ def validate_pages(request: Reserve) -> Error | None:
     if total > limit:
         return Error(OverBound.code, f"batch too large: {total:,} bytes (limit: {limit:,})")
     if len(names) > 1 and any(page.size < 0 for page in request.pages):
-        return Error(BadRequest.code, "a page of unknown size must be the only page in its batch")
+        return Error(BadRequest.code, "a file of unknown size must be the only file in its batch")
     return _validate_extras(request.pages)
 
 
@@ -220,7 +220,7 @@ def _validate_extras(pages: list[PutPage]) -> Error | None:
     total = sum(len(page.name.encode()) + len(page.packed_extra) for page in pages)
     if total > BATCH_METADATA_MAX_BYTES:
         size = f"{total:,} bytes (limit: {BATCH_METADATA_MAX_BYTES:,})"
-        return Error(OverBound.code, f"page names and user metadata take {size}; put fewer pages at once")
+        return Error(OverBound.code, f"file names and user metadata take {size}; put fewer files at once")
     return None
 
 

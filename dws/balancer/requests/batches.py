@@ -386,7 +386,7 @@ class Batches:
                 self._note_failure(version)
         for batch in list(self._batches.values()):
             if batch.state == OPEN and batch.is_unconfirmed and now >= min(batch.confirm_by, batch.deadline):
-                batch.text = "a newer write changed these pages, and the client did not confirm this batch"
+                batch.text = "a newer write changed these files, and the client did not confirm this batch"
                 self._end(batch, "client gone")
                 continue
             if batch.state == OPEN and now >= batch.deadline:
@@ -686,7 +686,7 @@ class Batches:
 
     def _refuse(self, batch_id: bytes) -> Outcome:
         """Answer a poll or abort of an unknown write with a failure, and ensure that it never commits."""
-        text = "the balancer has no record of this write since its last start; no page was changed"
+        text = "the balancer has no record of this write since its last start; no file was changed"
         outcome = Outcome(NEVER, 0, 0, 0, text=text)
         self._remember(batch_id, outcome)
         return outcome

@@ -95,7 +95,7 @@ class Leases:
         elif hold.heard is not None and hold.heard.start == self._start:
             holder.confirmed = max(holder.confirmed, hold.heard.decision)
         if now < holder.barred_until:
-            text = "cache lease refused for now: this client did not acknowledge a page change in time"
+            text = "cache lease refused for now: this client did not acknowledge a file change in time"
             return effects + self._refuse(token, text)
         lease_s = min(hold.lease_s, self._lease_s)
         can_wait = not self._has_news(holder, hold.heard) and holder.until - now > self._lease_s / 2

@@ -62,7 +62,7 @@ class _Undo(EditPlan):
                 fences[name] = (await client.put({name: secrets.token_bytes(16)})).version
             self.result = await self._plan_again()
         if changes := self.result.changes:
-            self.audit = "undo", f"to {time_text(self.undone_to)}, {len(changes):,} pages"
+            self.audit = "undo", f"to {time_text(self.undone_to)}, {len(changes):,} files"
         await reserve_again(client, self._survey.former_apps)
         self.edits = await client.internal.runner.offload(
             schedule_of, changes, fences, self._survey.transition
@@ -129,7 +129,7 @@ async def run_undo(
     async def plan() -> UndoReport:
         found = await survey.run(skipped, allow_public=allow_public)
         if expected is not None and not are_same(found.changes, expected):
-            raise Conflict(f"pages in {target} have changed since the dry run; nothing was brought back")
+            raise Conflict(f"files in {target} have changed since the dry run; nothing was brought back")
         return found
 
     result = await plan()
@@ -155,7 +155,7 @@ async def run_undo(
     except Conflict as error:
         if not undo.edits:
             raise
-        done = f"{progress.pages_done:,} of {progress.pages:,} pages were brought back"
+        done = f"{progress.pages_done:,} of {progress.pages:,} files were brought back"
         raise Conflict(f"another client is changing {target}; {done}; stop it and retry ({error})") from None
     result = replace(undo.result, warnings=undo.result.warnings + undo.warnings)
     is_resumed = earlier and earlier.arguments[1:3] == change.arguments[1:3]

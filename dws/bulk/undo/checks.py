@@ -36,7 +36,7 @@ def check_lifecycle(
         advice = f"`dws bucket show {bucket}` lists the rules, and `dws bucket set` removes them"
         if current_due_at(rule, now) <= now:
             raise Refused(f"a lifecycle rule whose date has passed would remove {prefix} again; {advice}")
-        warnings.setdefault(bucket, f"a lifecycle rule will remove the restored pages of {prefix}; {advice}")
+        warnings.setdefault(bucket, f"a lifecycle rule will remove the restored files of {prefix}; {advice}")
     return list(warnings.values())
 
 

@@ -91,7 +91,7 @@ class UndoGuards:
                     "protect the folder first",
                 )
             elif guard in closed:
-                cause, remedy = f"{guard} may have protected it, and is lost", "protect the page first"
+                cause, remedy = f"{guard} may have protected it, and is lost", "protect the file first"
             else:
                 cause, remedy = (
                     it.format(guard=guard, site=guarded_prefix(guard)) for it in _CAUSES[found.barrier]
@@ -165,7 +165,7 @@ class UndoGuards:
         async for found in self._review.pages((it, it) for it in names if self._changed):
             if any(await self._client.stat([found.name])):
                 text = f"{found.name} would stay as it is, but lose the protection of {found.source}"
-                raise Unsafe([exposure(text, "remove the page first")])
+                raise Unsafe([exposure(text, "remove the file first")])
 
     async def _ask(self, name: str, view: View) -> VersionList:
         return await versions_of(self._client, Versions(name, view, 1, at=self._at, exact=True)).next()

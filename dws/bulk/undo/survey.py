@@ -33,7 +33,7 @@ from dws.tenancy.records import DOMAINS, ROOT, Bucket, Domain, LifecycleRule
 _FORGOTTEN: Final = "the version of that time was purged or has expired; `dws history` lists the others"
 _UNCERTAIN: Final = "a version of that time may have been purged or expired; if there was none, use `dws rm`"
 _NO_COPY: Final = "no live server has the version of that time; repeat the undo when its servers are back"
-_MISDATED: Final = "a wrong clock has dated it in the future; if the page is new, use `dws rm`"
+_MISDATED: Final = "a wrong clock has dated it in the future; if the file is new, use `dws rm`"
 _NAMES_SHOWN: Final = 3
 
 
@@ -224,7 +224,7 @@ class UndoSurvey:
     def _check_count(self, count: int) -> None:
         if self._max_changes is not None and count > self._max_changes:
             raise OverBound(
-                f"too many pages in {self._target} have changed since then (limit: {self._max_changes:,});"
+                f"too many files in {self._target} have changed since then (limit: {self._max_changes:,});"
                 " choose a folder inside it, or use `dws undo`"
             )
 

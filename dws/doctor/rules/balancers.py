@@ -14,7 +14,7 @@ _REFUSALS: Final = {
     "wrong-cluster": "start the server with the --balancer of its own cluster, or with an empty directory",
     "behind": "the balancer's catalog is outdated: restore the newest copy, or start it with --rebuild",
     "stale": "a server's data directory is used by two processes, or was replaced with an older copy",
-    "refused": "the server's name may be taken, or its pages belong to no cluster; see the balancer's log",
+    "refused": "the server's name may be taken, or its files belong to no cluster; see the balancer's log",
     "bad-request": "the server advertises an invalid endpoint; check its --advertise and the balancer's log",
 }
 
@@ -148,7 +148,7 @@ def _refused(code: str, count: int, rising: bool, status: ClusterStatus) -> Find
     names = f" from {', '.join(server.name for server in who)}" if who else " from servers"
     text = f"{count:,} join requests{names} were refused ({code})"
     if pages:
-        text += f", offering {pages:,} pages"
+        text += f", offering {pages:,} files"
     return _counted("hello-refused", text, remedy, rising)
 
 

@@ -94,7 +94,7 @@ _KEY_REFUSALS: Final = {
     ),
 }
 
-_BRING_BACK: Final = "bring the unavailable servers back; `dws stat NAME` shows which servers stored a page"
+_BRING_BACK: Final = "bring the unavailable servers back; `dws stat NAME` shows which servers stored a file"
 _RESTORE: Final = "restore them from a backup with `dws restore`, or upload them again"
 _ACCEPT: Final = (
     f"list the lost files with `dws lost ls`; {_RESTORE}; give up the rest with `dws lost accept`"
@@ -145,7 +145,7 @@ def loss_findings(status: ClusterStatus, absent: Sequence[str]) -> Iterator[Find
         texts.append(f"has lost {counted(lost.pages, 'file')}, with no live copy left: {_names_text(lost)}")
         remedies += dict.fromkeys(reason_to_stay(name) or _ACCEPT for name in sorted(lost.names))
     if unavailable := status.unavailable_pages:
-        what = "other " * bool(texts) + ("pages or kept versions" if status.kept_versions else "pages")
+        what = "other " * bool(texts) + ("files or kept versions" if status.kept_versions else "files")
         where = f"; unavailable servers: {', '.join(absent)}" if absent else ""
         texts.append(f"{unavailable:,} {what} have no live copy and cannot be read{where}")
         remedies.insert(0, _BRING_BACK if absent else f"no server is missing, so {_RESTORE}")
@@ -277,7 +277,7 @@ def _closed(seen: Observations) -> Iterator[Finding]:
 def _no_keys(seen: Observations) -> Iterator[Finding]:
     endpoints = (seen.balancer, *(server.endpoint for server in seen.later.servers))
     if not seen.keyed and (reached := next((each for each in endpoints if not _is_loopback(each)), "")):
-        text = f"has no keys: anyone who reaches {reached} or another node can read, change and delete pages"
+        text = f"has no keys: anyone who reaches {reached} or another node can read, change and delete files"
         yield notice("no-keys", "cluster", text, "enable authentication: see dws keys --help")
 
 
@@ -319,7 +319,7 @@ def _servers(seen: Observations) -> Iterator[Finding]:
             step = "restart the dead web servers, or add more"
         else:
             step = "none has connected since the balancer started: check their --balancer address"
-        text = f"too few live web servers ({len(live)}) for {status.copies} copies of each page: puts fail"
+        text = f"too few live web servers ({len(live)}) for {status.copies} copies of each file: puts fail"
         yield problem("too-few-servers", "cluster", text, step)
     yield from cluster_space_findings(status, live)
     yield from _spread(status, live)
@@ -351,11 +351,11 @@ def _state(server: ServerStatus, is_name_reused: bool, seen: Observations) -> It
             "older-directory", name,
             "was rejected because it runs on an older copy of its data directory, such as a backup; no server"
             " runs on the newer copy",
-            f"if the newer copy is lost: {forget}; it then joins as a new server, with the pages that it has",
+            f"if the newer copy is lost: {forget}; it then joins as a new server, with the files that it has",
         )  # fmt: skip
     elif server.state == CONTESTED:
         yield problem(
-            "duplicate-id", name, "two processes claim this server's identity, so it gets no pages",
+            "duplicate-id", name, "two processes claim this server's identity, so it gets no files",
             "stop the process that uses a copy of the data directory, and never start it on that copy again",
         )  # fmt: skip
     elif server.state == SUSPECT:
@@ -446,11 +446,11 @@ def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:
     name = server.name
     if not server.to_move and not is_emptied(server):
         step = "wait until it is in sync; do not remove it before then"
-        return notice("draining", name, "is draining, but the balancer does not know its pages yet", step)
+        return notice("draining", name, "is draining, but the balancer does not know its files yet", step)
     if server.to_move:
         waits = f"; waiting: {status.repair.text}" if status.repair.text else ""
         step = f"wait for it to finish (`dws status`), or cancel it: dws node resume {shlex.quote(name)}"
-        return notice("draining", name, f"is draining: {server.to_move:,} pages to move{waits}", step)
+        return notice("draining", name, f"is draining: {server.to_move:,} files to move{waits}", step)
     quoted = shlex.quote(name)
     step = f"stop it, then: dws node forget {quoted}; or cancel the drain: dws node resume {quoted}"
     return notice("drained", name, "is drained and safe to stop", step)
@@ -542,7 +542,7 @@ def _copies(status: ClusterStatus) -> Iterator[Finding]:
         if server.state in _UNAVAILABLE
     ]
     where = f"; unavailable servers: {', '.join(absent)}" if absent else ""
-    what = "pages or kept versions" if status.kept_versions else "pages"
+    what = "files or kept versions" if status.kept_versions else "files"
     yield from loss_findings(status, absent)
     if few:
         yield problem(
@@ -563,7 +563,7 @@ def _single_copy(seen: Observations) -> Iterator[Finding]:
         step = "keep backups; add a host with `dws host invite`, which raises the copies"
     else:
         step = "keep backups; add a web server, then raise the balancer's --copies"
-    text = "stores one copy of each page: if a disk fails, its pages are lost"
+    text = "stores one copy of each file: if a disk fails, its files are lost"
     yield notice("single-copy", "cluster", text, step)
 
 
@@ -572,14 +572,14 @@ def _repair_remedy(status: ClusterStatus) -> str:
     if repair.text:
         return f"repair is waiting: {repair.text}"
     if repair.left_s >= 0:
-        return f"wait: repair is running at {repair.pages_s:,.0f} pages/s, about {repair.left_s:,.0f} s left"
+        return f"wait: repair is running at {repair.pages_s:,.0f} files/s, about {repair.left_s:,.0f} s left"
     return "wait: repair is starting"
 
 
 def _places(status: ClusterStatus) -> Iterator[Finding]:
     apart = status.separation
     if apart.too_near and apart.text:
-        text = f"{apart.too_near:,} pages could be spread over more failure domains"
+        text = f"{apart.too_near:,} files could be spread over more failure domains"
         yield notice("too-near", "cluster", text, f"moving them is blocked: {apart.text}")
     staying = [server for server in status.servers if server.state != DEAD and not server.draining]
     without = [server.name for server in staying if not is_configured(server.place)]
@@ -587,7 +587,7 @@ def _places(status: ClusterStatus) -> Iterator[Finding]:
         yield notice(
             "no-place", "cluster",
             f"some web servers have a --place, but not {names_text(without, _NAMES_MAX)}: each such"
-            " host counts as a separate region, so all copies of a page may end up in the same real region",
+            " host counts as a separate region, so all copies of a file may end up in the same real region",
             "start each of them with --place, or set place in dws.toml",
         )  # fmt: skip
 
@@ -630,7 +630,7 @@ def _apps(seen: Observations) -> Iterator[Finding]:
         if prefix in serving:
             yield notice(
                 "hidden-pages", serving[prefix].name,
-                f"handles all requests under {prefix}, so visitors cannot see pages there, such as {page}",
+                f"handles all requests under {prefix}, so visitors cannot see files there, such as {page}",
                 "nothing to do if the app stores its data there; otherwise start it at another prefix (--at)",
             )  # fmt: skip
 
@@ -703,7 +703,7 @@ def _impact(ahead_s: float, is_leader: bool, keyed: bool) -> str:
     when = "early" if ahead_s > 0 else "late"
     harm = "browsers get wrong dates"
     if is_leader:
-        harm = f"pages that were put with --keep before the clock drifted may expire too {when}"
+        harm = f"files that were put with --keep before the clock drifted may expire too {when}"
     if not keyed:
         return harm
     wrong = "valid ones are rejected" if ahead_s > 0 else "expired ones are accepted"

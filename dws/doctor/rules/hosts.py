@@ -110,7 +110,7 @@ def _availability(seen: Snapshot) -> Iterator[Finding]:
         step = f"wait for {seen.waiting_for or 'the other balancers'}; `dws host ls` shows the progress"
         yield problem("not-highly-available", "cluster", text, step)
     else:
-        step = "solve the other problems, and wait until all pages have their copies"
+        step = "solve the other problems, and wait until all files have their copies"
         if seen.status and not 2 <= seen.status.copies < len(active):
             step = f"set `copies` to at least 2 and at most {len(active) - 1}"
         yield notice("not-highly-available", "cluster", text, step)

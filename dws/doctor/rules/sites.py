@@ -65,7 +65,7 @@ def check_unapplied(
     has_password = is_guard and (data is None or password_headers(data))
     if has_password and (config is None or config.refusals):
         cause = config.refusals[0] if config else f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes"
-        text = f"it cannot be applied, so the pages in its folder are blocked: {cause}"
+        text = f"it cannot be applied, so the files in its folder are blocked: {cause}"
         yield problem("password-misplaced", where, text, "fix the file and upload it again")
     elif has_password and config and not config.denies_access:
         text = f"{reason}, except that its passwords protect the files that are stored with it"
@@ -120,9 +120,9 @@ def _ignored(name: str, where: str, has_password: bool) -> Finding:
 def _parse_errors(file: str, data: bytes | None) -> list[str]:
     """Return the errors in a `_headers` or `_redirects` file, without the file name as a prefix."""
     if data is None:
-        effect = "all pages under its folder are blocked" if file == "_headers" else "it is ignored"
+        effect = "all files under its folder are blocked" if file == "_headers" else "it is ignored"
         return [f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes, so {effect}"]
     if is_withheld(data):
-        return ["this placeholder from a read key's download blocks all pages wherever it is published"]
+        return ["this placeholder from a read key's download blocks all files wherever it is published"]
     rules = Rules.parse(headers=data) if file == "_headers" else Rules.parse(redirects=data)
     return [error.removeprefix(file).lstrip(",: ") for error in rules.errors]

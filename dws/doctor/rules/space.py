@@ -69,13 +69,13 @@ def _filled_by_others(server: ServerStatus, probe: ServerProbe) -> Iterator[Find
     free_bytes, size_bytes = (probe.counters.get(f"disk {it} bytes", 0) for it in ("free", "size"))
     if free_bytes < min(_DISK_LOW_SHARE * size_bytes, _DISK_LOW_BYTES):
         text = f"its disk is nearly full: {free_bytes:,.0f} of {size_bytes:,.0f} bytes are left"
-        remedy = "most of it holds other files than pages: delete some (see `du -x`), or enlarge the disk"
+        remedy = "files of other programs take most of it: delete some (see `du -x`), or enlarge the disk"
         yield notice("disk-low", server.name, text, remedy)
 
 
 def _full_disk_remedy(server: ServerStatus, free: str) -> str:
     return (
-        f"free disk space until `df` shows 100 MiB; uploads then resume by themselves. Pages take"
+        f"free disk space until `df` shows 100 MiB; uploads then resume by themselves. Stored files take"
         f" {server.bytes_stored:,} bytes there, and dws's metadata {server.metadata_bytes:,}. If other files"
         " take the rest (see `du -x`), stop the program that writes them and delete them. Otherwise"
         f" {free}; or enlarge the disk, or add another one"
@@ -127,7 +127,7 @@ def history_finding(status: ClusterStatus, kept: Mapping[str, int]) -> Finding:
         left_bytes = max(0, capacity.free_bytes - capacity.left_to_others_bytes(kept[largest[0]]))
         text += f"; uploads to {largest[0]} will be refused first, after {left_bytes:,} more bytes"
     remedy = history_remedy(largest[0] if largest else ROOT)
-    return notice("history-large", "cluster", text, f"removed pages stay in history; {remedy}")
+    return notice("history-large", "cluster", text, f"removed files stay in history; {remedy}")
 
 
 def more_space_remedy(status: ClusterStatus) -> str:

@@ -170,7 +170,7 @@ def reserved_domain_findings(status: ClusterStatus, config: ClusterConfig) -> It
 
 def empty_domain_finding(host: str, prefix: str) -> Finding:
     remedy = f"deploy a site there, or remove the domain: dws domain rm {shlex.quote(host)}"
-    return notice("domain-empty", host, f"the domain serves {prefix}, which has no pages", remedy)
+    return notice("domain-empty", host, f"the domain serves {prefix}, which has no files", remedy)
 
 
 def reservation_findings(
@@ -184,7 +184,7 @@ def reservation_findings(
     known = {app.prefix for app in status.apps}
     for record in reservations:
         if (prefix := reserved_app_prefix(record.name)) not in known:
-            effect, step = "visitors get 503, and its pages stay hidden", "make the pages public"
+            effect, step = "visitors get 503, and its files stay hidden", "make the files public"
             if prefix in roots:
                 effect, step = "its domain serves only the stored files", "release the prefix"
             text = f"is reserved for an app that is not running: {effect}"

@@ -93,7 +93,7 @@ class Compactor:
                 log.outdated.add(segment)
                 log.damaged.discard(segment)
                 text = f"segment {segment:08x} was damaged, and its metadata was restored from the index"
-                gone = f"this server's copies of the pages that were hit ({lost:,}); see `dws lost ls`"
+                gone = f"this server's copies of the files that were hit ({lost:,}); see `dws lost ls`"
                 report_repair(log.directory.parent, text, gone if lost else "")
 
     def move(

@@ -583,7 +583,7 @@ class LmdbPageStore(PageReader):
             return OpResult()
         end = op.offset + len(op.data)
         if end > PAGE_MAX_BYTES:
-            return OpResult(code="over-bound", text=f"page too large: {end:,} bytes, max {PAGE_MAX_BYTES:,}")
+            return OpResult(code="over-bound", text=f"file too large: {end:,} bytes, max {PAGE_MAX_BYTES:,}")
         growth = max(0, end - (self._staged.size(op.handle) or 0))
         quota, disk = self._quota_free(), self._disk_free()
         fits = growth <= min(quota, disk)
@@ -718,7 +718,7 @@ class LmdbPageStore(PageReader):
         if segment not in self._segment_log.sizes:
             return ""
         if segment in compactor.stuck:
-            return "it has damaged or unreadable pages; erase again once they are repaired or removed"
+            return "it has damaged or unreadable files; erase again once they are repaired or removed"
         return no_space
 
     # -- free space ----------------------------------------------------------------------

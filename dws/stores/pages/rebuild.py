@@ -156,10 +156,10 @@ def _take_back(store: LmdbPageStore, old: Path, read_errors: list[OSError]) -> N
             raise Refused(result.text)
     if not read_errors:  # otherwise the next start tries again
         write_atomic(old / _TAKEN_BACK, "")
-    gone = f"this server's copies of the pages that were hit ({lost:,})" if lost > 0 else ""
+    gone = f"this server's copies of the files that were hit ({lost:,})" if lost > 0 else ""
     report_repair(
         store.path,
-        f"the damaged store in {old} was read, and {store.usage().pages - before:,} missing pages were taken "
+        f"the damaged store in {old} was read, and {store.usage().pages - before:,} missing files were taken "
         "back. If `dws lost ls` lists files, try `dws salvage` before you delete that directory",
         gone if is_counted else "possibly some of this server's copies, because their index is unreadable",
     )

@@ -150,7 +150,7 @@ def test_server_with_a_full_disk_stays_alive_and_is_logged_once(desk: Desk) -> N
     assert reasons == {"web-1": "eligible; its disk is full", "web-2": "eligible"}
     desk.beat(figure)
     assert desk.log[logged:] == [
-        "warning: the disk of web-1 is full: it gets no new pages",
+        "warning: the disk of web-1 is full: it gets no new files",
         "info: the disk of web-1 has free space again",
     ]
 

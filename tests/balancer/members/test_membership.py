@@ -71,7 +71,7 @@ def welcomed(to: Members, each: Hello, now: float = 0.0) -> None:
         ({"cluster": OTHERS}, True, "wrong-cluster", OTHERS.hex()),
         ({}, False, "behind", f"balancer run {EPOCH}"),
         ({"decision": DECISION + 1}, True, "behind", f"catalog change {DECISION + 1}"),
-        ({"cluster": b"", "decision": 0, "pages": 3}, False, "refused", "3 pages"),
+        ({"cluster": b"", "decision": 0, "pages": 3}, False, "refused", "3 files"),
         ({"pages_endpoint": "tcp://*:5"}, True, "bad-request", "tcp://*:5"),
         ({"jobs_endpoint": "ipc:///tmp/x"}, True, "bad-request", "ipc"),
     ],

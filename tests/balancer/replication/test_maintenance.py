@@ -186,7 +186,7 @@ def test_forgetting_the_last_holder_of_a_page_requires_force(desk: Desk) -> None
     desk.put(1, "/a", on=("web-1",))
     desk.die(desk.figures["web-1"])
     refusal = tell(desk, Forget("web-1"))
-    assert refusal.code == Refused.code and "1 page" in refusal.text
+    assert refusal.code == Refused.code and "1 file" in refusal.text
     assert isinstance(tell(desk, Forget("web-1", force=True)), Maintained)
 
 
@@ -210,7 +210,7 @@ def test_forget_refuses_an_unsynced_server_if_a_page_has_no_live_copy(desk: Desk
     again.silent |= {"web-3", "web-4"}  # nobody left to copy to
     again.die(again.figures["web-2"])
     refusal = tell(again, Forget("web-1"))
-    assert isinstance(refusal, Error) and "1 page" in refusal.text
+    assert isinstance(refusal, Error) and "1 file" in refusal.text
 
 
 def test_forget_accepts_a_synced_server_that_held_no_unavailable_page(desk: Desk) -> None:

@@ -113,7 +113,7 @@ def test_repair_takes_priority_over_moving_misplaced_copies() -> None:
     desk.take_jobs()
     desk.wait(3.0)
     assert {each.name for job in desk.jobs for each in job.message.records} == {"/short"}
-    assert desk.get(Status()).separation.text == "pages with too few copies are repaired first"
+    assert desk.get(Status()).separation.text == "files with too few copies are repaired first"
 
 
 @pytest.mark.parametrize(

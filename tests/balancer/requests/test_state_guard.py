@@ -104,7 +104,7 @@ def test_new_lock_limit_applies_to_an_upload_in_progress(timing: str) -> None:
         (KEY, replace(TWIN, id="OTHER"), OK),
         (KEY, replace(TWIN, revoked_at=1.0), OK),
         (replace(KEY, revoked_at=1.0), TWIN, OK),
-        (A, REMOVED, "is not empty: it holds 1 pages"),
+        (A, REMOVED, "is not empty: it holds 1 files"),
         ("/b/_dws-releases/turn", REMOVED, "is not empty"),
         (PART, REMOVED, "aborts its unfinished uploads"),
         (Domain("b.test", "/b/www/"), REMOVED, "still has the domain b.test"),

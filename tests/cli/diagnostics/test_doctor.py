@@ -168,8 +168,8 @@ def test_doctor_reports_pages_hidden_by_an_app_prefix() -> None:
     client = FakeClient(told, told)
     client.pages = ["/index.html", "/old/a.html", "/shop/a.html", "/shop/b.html"]
     result = run(client)
-    assert result.exit_code == 1 and "cannot see pages there, such as /shop/a.html" in result.stdout
-    assert result.stdout.count("cannot see pages") == 1
+    assert result.exit_code == 1 and "cannot see files there, such as /shop/a.html" in result.stdout
+    assert result.stdout.count("cannot see files") == 1
 
 
 def test_doctor_exits_4_if_the_balancer_is_unreachable() -> None:

@@ -55,7 +55,7 @@ def test_token_json_includes_the_grants_and_the_expiry(keys: Path) -> None:
         (["--write", "/a/"], "Missing option '--for'"),
         (["--write", "/a/", "--for", "soon"], "'soon' is not a duration"),
         (["--write", "/a/", "--for", "0"], "at least 1s, up to 3660d"),
-        (["--write", "", "--for", "1h"], "expected a page name prefix"),
+        (["--write", "", "--for", "1h"], "expected a name prefix"),
         (["--write", "/a/../b/", "--for", "1h"], "has a '..' segment"),
         (["--write", "/a/", "--for", "1h"], "creating a token requires the cluster's keys"),
     ],

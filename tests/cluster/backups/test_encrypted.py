@@ -130,7 +130,7 @@ def test_nothing_is_pruned_after_a_mass_deletion(dws, client):
     dws("backup saved --encrypt")
     client.remove(list(PAGES))
     for _ in range(2):
-        assert "lacks 4 of the 4 pages" in dws("backup saved --keep 1", 5).stderr
+        assert "lacks 4 of the 4 files" in dws("backup saved --keep 1", 5).stderr
     dws("backup saved --keep 1 --prune-only", 5)
     assert "restores that one" in dws("restore saved /payroll", 8, DWS_BACKUP_KEY=key).stderr
     assert "deleted 2 " in dws("backup saved --keep 1 --prune-only --force-prune").stdout

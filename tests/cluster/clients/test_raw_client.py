@@ -130,7 +130,7 @@ def test_files_are_put_from_the_command_line(cluster: NodeCluster, script: Any, 
 def test_raw_client_reports_the_reason_for_a_refused_put(cluster: NodeCluster) -> None:
     result = raw_client(cluster.endpoint, "/slash/", str(SCRIPT))
     assert result.returncode == 1
-    assert b"bad-name: page name '/slash/': has an empty segment" in result.stderr
+    assert b"bad-name: file name '/slash/': has an empty segment" in result.stderr
     assert result.stderr.endswith(b"raw_client: nothing was stored\n")
 
 

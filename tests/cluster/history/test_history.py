@@ -70,7 +70,7 @@ def test_an_interrupted_undo_is_finished_by_repeating_it(client: dws.Client) -> 
     def overwrite_a_page(progress: object) -> None:
         client.put({"/resumed/99": b"newer"})
 
-    with pytest.raises(Conflict, match="400 of 1,100 pages"):
+    with pytest.raises(Conflict, match="400 of 1,100 files"):
         client.undo("/resumed/", good, on_progress=overwrite_a_page)
     assert len(client.undo("/resumed/", good).changes) == 700
     assert client.get_many(list(pages)) == pages
@@ -160,7 +160,7 @@ def test_an_undo_that_a_lifecycle_rule_would_reverse_is_announced_or_refused(cli
     client.set_bucket("ruled", lifecycle=[LifecycleRule(expire_at=1, larger_than_bytes=1)])
     assert client.undo("/ruled/", good, dry_run=True).warnings == []
     client.set_bucket("ruled", lifecycle=[LifecycleRule(prefix="logs/", expire_s=86_400)])
-    assert "will remove the restored pages" in client.undo("/ruled/", good, dry_run=True).warnings[0]
+    assert "will remove the restored files" in client.undo("/ruled/", good, dry_run=True).warnings[0]
     client.set_bucket("ruled", lifecycle=[LifecycleRule(expire_at=1)])
     with pytest.raises(Refused, match="whose date has passed"):
         client.undo("/ruled/", good)

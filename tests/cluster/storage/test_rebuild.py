@@ -55,7 +55,7 @@ def test_server_missed_by_a_rebuild_has_its_pages_merged_when_it_returns(cluster
         assert wire.ask(servers, hello).code == "try-again"
     for text in (
         f"waiting for {victim}",
-        f"{victim} has sent none of its page list",
+        f"{victim} has sent none of its file list",
         f"servers not read: {victim}",
     ):
         running.wait_logged("balancer", text)

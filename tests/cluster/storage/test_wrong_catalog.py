@@ -55,7 +55,7 @@ def test_servers_refuse_a_balancer_with_an_empty_data_directory(cluster: Make) -
         client.put(LATER)
     running.stop("balancer")
     running.add("balancer-empty")
-    refused(running, "balancer-empty", "cluster", "no pages were deleted", "--rebuild")
+    refused(running, "balancer-empty", "cluster", "no files were deleted", "--rebuild")
     right_one_again(running)
 
 

@@ -295,7 +295,7 @@ def test_doctor_suggests_a_rebuild_if_an_empty_catalog_refuses_stored_pages() ->
     before = replace(empty, counters={"hello refused: wrong-cluster": 8})
     assert found(empty, before) == [("problem", "hello-refused", "balancer")]
     said = texts(Observations(before, empty))
-    assert "join requests from web-1 were refused (wrong-cluster), offering 70 pages" in said
+    assert "join requests from web-1 were refused (wrong-cluster), offering 70 files" in said
     assert "--rebuild" in said and "empty directory" not in said
     full = status(counters=counters, refused=refused)
     assert "--balancer of its own cluster" in texts(Observations(full, full))

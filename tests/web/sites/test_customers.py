@@ -245,7 +245,7 @@ def test_a_rollback_to_ordinary_pages_warns_that_it_publishes_them(
     site = dws.Site(client, "/moved", on_notice=notices.append)
     site.deploy(tmp_path)
     site.rollback()
-    assert "serves all pages stored below /moved/" in notices[-1]
+    assert "serves all files stored below /moved/" in notices[-1]
 
 
 @both_transports
