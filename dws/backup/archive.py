@@ -29,9 +29,15 @@ import msgspec
 from blake3 import blake3
 
 from dws.access.exposure import guarded_prefix
-from dws.backup.base.interface import BackupReader, BackupRunning, BackupWriter, DamagedManifest, Download
+from dws.backup.base.interface import (
+    BackupReader,
+    BackupRunning,
+    BackupWriter,
+    DamagedManifest,
+    Download,
+    Reporter,
+)
 from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
-from dws.backup.base.reporter import Reporter
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.protocol.limits import MIB

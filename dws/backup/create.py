@@ -7,11 +7,10 @@ from msgspec import Struct
 
 from dws.backup.ancestry.record import add_mark
 from dws.backup.ancestry.standing import admit
-from dws.backup.base.interface import BackupWriter
+from dws.backup.base.interface import BackupWriter, Reporter
 from dws.backup.base.manifest import (
     BackupFooter,
 )
-from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import PAUSE_MAX_S, Retention
 from dws.backup.baseline import baseline_for, describe_loss
 from dws.backup.listing import open_listing

@@ -1,4 +1,8 @@
-"""The versions that a backup saves. They come from a snapshot, unless the cluster cannot provide one."""
+"""The versions that a backup saves. They come from a snapshot, unless the cluster cannot provide one.
+
+From history, a backup takes the locks of current pages, and the older versions that are still locked. Without
+those versions, anyone who may add delete markers could empty the next backup of a locked bucket.
+"""
 
 import logging
 import os
@@ -7,29 +11,33 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from heapq import merge
-from itertools import chain
+from itertools import chain, groupby
 from typing import Final
 
 from msgspec.structs import replace
 
+from dws.backup.base.interface import Reporter
 from dws.backup.base.manifest import CONTENT_KINDS
-from dws.backup.base.reporter import Reporter
-from dws.backup.locked_versions import lock_time, versions_to_save
 from dws.client.operation import SimpleRequest
 from dws.errors import DwsError, Full, Stale, TimedOut
+from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import (
     ClaimVersions,
     ClusterStatus,
+    PageVersion,
     ReadSnapshot,
     Record,
     SnapshotEntry,
     SnapshotPart,
+    Versions,
+    View,
 )
 from dws.protocol.names import TENANCY_PREFIXES
 from dws.protocol.namespace import kind_of
-from dws.runtime.spill import SpilledList, UncompressedList
+from dws.runtime.spill import Sorter, SpilledList, UncompressedList
 from dws.sdk.calls import ClientCalls
-from dws.sdk.client import Client
+from dws.sdk.client import Client, calls_of
+from dws.sdk.paging import versions_of
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import BUCKETS
@@ -227,3 +235,45 @@ def _locked_and_versioned(records: Iterable[Record]) -> tuple[set[str], set[str]
     buckets = ClusterConfig(records).buckets
     locked = {name for name, it in buckets.items() if it.object_lock is not None}
     return locked, {name for name, it in buckets.items() if it.versioning}
+
+
+def listed_versions(
+    client: Client, prefix: str, after: str = "", limit: int = LIST_MAX_ENTRIES
+) -> Iterator[PageVersion]:
+    """Yield the versions and delete markers that S3 lists, by name and newest first, `limit` per request."""
+    for reply in versions_of(calls_of(client), Versions(prefix, view=View.LISTED, after=after, limit=limit)):
+        yield from reply.versions
+
+
+def lock_time(client: Client) -> float:
+    """Return the earlier of the two clocks, so that no version is lost while its lock is still in force."""
+    return min(time.time(), client.version_listing("/", limit=1).now)
+
+
+def versions_to_save(
+    client: Client, bucket: str, *, with_versions: bool = False
+) -> Iterator[tuple[PageVersion, bool]]:
+    """Yield each page's older versions, oldest first, and then its current one, which is marked True.
+
+    Without `with_versions`, only the locked older versions are included.
+    """
+    now = lock_time(client)
+
+    def is_saved(older: PageVersion) -> bool:
+        return with_versions or (older.revision.lock is not None and older.revision.lock.protects(now))
+
+    wanted = (it for it in listed_versions(client, f"/{bucket}/") if it.revision.is_current or is_saved(it))
+    for _, listed in groupby(wanted, lambda page: page.name):
+        # The versions of a page that changes between two requests may be listed twice.
+        unique = Sorter(list[PageVersion], lambda page: page.version, listed).distinct()
+        by_age = iter(Sorter(list[PageVersion], _age_order, unique))
+        newest = next(by_age)
+        for page in by_age:
+            if is_saved(newest):
+                yield newest, False
+            newest = page
+        yield newest, newest.revision.is_current
+
+
+def _age_order(page: PageVersion) -> tuple[bool, int, int]:
+    return page.revision.is_current, page.revision.order, page.version

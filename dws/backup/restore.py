@@ -17,12 +17,12 @@ from msgspec import Struct, structs
 from dws.access.exposure import Stage
 from dws.backup.base.buffers import in_batches, own_buffers
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
-from dws.backup.missing_blobs import check_backup
 from dws.backup.restore_checksums import Content, WrongChecksum, corrected, verified
 from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_locks import LockRestore
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import SavedPage, initial_lock, is_same, saved_pages
+from dws.backup.verify import check_backup
 from dws.bulk.edits import usual_stage
 from dws.bulk.executor import committed_batches
 from dws.bulk.plan import Plan

@@ -16,8 +16,7 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from dws.backup.base.manifest import BackupEntry
-from dws.backup.saved_config import record_of
+from dws.backup.base.manifest import BackupEntry, record_of
 from dws.errors import IntegrityError
 from dws.protocol.extras import IMPORT_STAMP
 from dws.protocol.limits import KIB

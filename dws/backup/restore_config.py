@@ -21,11 +21,10 @@ from dws.access.exposure import can_protect, guarded_prefix
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.visibility import Visibility, stored_visibility, visibility
-from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
+from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster, private_setting, record_of
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import HIDING_USER, Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import saved_lock
-from dws.backup.saved_config import private_setting, record_of
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import ErrorReason, IntegrityError, Refused
 from dws.hazards import NAMED_MAX, Hazard, exposure
@@ -80,11 +79,11 @@ from dws.tenancy.records.kind import REQUIRED, Effect
 from dws.tenancy.records.passwords import password_in
 from dws.tenancy.records.registry import (
     covered_prefixes,
+    may_predate_forgotten,
     record_kind,
     required_prefixes,
     unstored_page,
 )
-from dws.tenancy.removals import may_predate_forgotten
 from dws.tenancy.state_rules import lock_refusal
 from dws.tenancy.validation import is_bucket
 

@@ -13,7 +13,7 @@ from dws.access.readers import Barrier, Reach, Readers, exposure_of
 from dws.access.visibility import Visibility, opened_examples, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
-from dws.bulk.undo.publication import opened_paths
+from dws.bulk.undo.guards import opened_paths
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import (
     RESERVATIONS_PREFIX,

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.hiding import hide, reveal
-from dws.backup.locked_versions import listed_versions
+from dws.backup.listing import listed_versions
 from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_plan import HIDING_USER, Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import (

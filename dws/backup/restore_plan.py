@@ -9,9 +9,8 @@ from typing import Final
 from msgspec import Struct
 
 from dws.auth.keys import ClientKey
-from dws.backup.base.interface import BackupReader
+from dws.backup.base.interface import BackupReader, Reporter
 from dws.backup.base.manifest import BackupEntry
-from dws.backup.base.reporter import Reporter
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ABSENT, DEAD, ClusterStatus
 from dws.protocol.names import is_below

@@ -3,19 +3,25 @@
 If a version is gone, the page's current version takes its place, and the backup is no longer one moment. Even
 then, a deployed site is complete: the page that lists its releases ("state") is saved with all files and file
 lists ("blobs") of those releases, also those that the listing missed.
+
+Each download asks for exactly the listed version, so content is never paired with other metadata. The
+functions that read from the cluster raise NotFound if that version is gone.
 """
 
 import time
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import chain
+from io import BytesIO
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import BinaryIO
 
 import msgspec
 from blake3 import blake3
 
-from dws.backup import reading
-from dws.backup.base.interface import BackupReader, BackupWriter
+from dws.backup.base.buffers import own_buffers
+from dws.backup.base.interface import BackupReader, BackupWriter, Reporter
 from dws.backup.base.manifest import (
     BackupEntry,
     BackupFooter,
@@ -24,9 +30,10 @@ from dws.backup.base.manifest import (
     SharedSettings,
     is_tied_to_cluster,
 )
-from dws.backup.base.reporter import Reporter
 from dws.backup.listing import Listing
-from dws.backup.missing_blobs import SiteBlobs
+from dws.backup.verify import SiteBlobs
+from dws.client.download import Page, ReadPages
+from dws.client.results import OnProgress
 from dws.deploy.completeness import IncompleteSite, incomplete_site
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotAllowed, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
@@ -41,7 +48,10 @@ from dws.protocol.names import (
 )
 from dws.protocol.releases import blob_name, read_state
 from dws.runtime.spill import SpilledList
+from dws.sdk.batching import grouped_by_size
 from dws.sdk.client import Client
+from dws.sdk.transfers import ChunkReader
+from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.passwords import password_infos, protected_prefixes
@@ -124,7 +134,7 @@ class Saver:
 
     def _save_roster(self, record: Record) -> None:
         try:
-            page = reading.read(self._client, record)
+            page = _read_version(self._client, record)
             self._shared = msgspec.json.decode(page.partition(b"\n")[2], type=SharedSettings)
         except NotAllowed:
             return  # A login cannot read it. A recovery from this backup asks for the settings.
@@ -191,7 +201,7 @@ class Saver:
             # A deploy has replaced or removed the page.
             for record in self._site_records:
                 if record.digest.hex() == digest:
-                    return reading.read(self._client, record)
+                    return _read_version(self._client, record)
         except (NotFound, Unavailable) as error:
             raise IntegrityError(f"cannot read {name}: {error}") from None
         raise IntegrityError(f"{name} kept changing during the backup")
@@ -221,9 +231,9 @@ class Saver:
         """
         lacking = {record.digest: record for record in records if not self._archive.has(record.digest.hex())}
         added: set[bytes] = set()
-        for group in reading.small_groups(lacking.values()):
+        for group in _small_groups(lacking.values()):
             with suppress(NotFound, Unavailable, IntegrityError):  # `_download` finds and reports the page
-                for data in reading.read_group(self._client, group):
+                for data in _read_group(self._client, group):
                     added.add(bytes.fromhex(self._archive.add(data)))
         return lacking.keys() - added
 
@@ -250,7 +260,7 @@ class Saver:
 
     def _receive(self, record: Record) -> None:
         """Save a version's content. If its web servers have stopped, give them time to restart."""
-        download = partial(reading.download, self._client, record, self._reporter)
+        download = partial(_download_version, self._client, record, self._reporter)
         try:
             self._archive.receive(download)
         except Unavailable as error:
@@ -296,3 +306,40 @@ def _backup_lock(lock: ObjectLock) -> BackupLock | None:
     if not (lock.mode or lock.legal_hold):
         return None
     return BackupLock(lock.mode, lock.retain_until, lock.legal_hold)
+
+
+def _download_version(client: Client, record: Record, on_progress: OnProgress, target: BinaryIO) -> Page:
+    reader = ChunkReader(
+        client.internal.runner, client.timeout_s, record.name, None, on_progress, record=record
+    )
+    return complete(reader.write_to(target))
+
+
+def _read_version(client: Client, record: Record) -> bytes:
+    _download_version(client, record, None, content := BytesIO())
+    return content.getvalue()
+
+
+def _read_group(client: Client, group: list[Record]) -> Iterable[bytes]:
+    """Return the contents of one of the `_small_groups`, in any order."""
+    deadline = time.monotonic() + client.timeout_s
+    reading = ReadPages(client.internal.runner.directory, deadline, [it.name for it in group], group)
+    contents: dict[str, bytes] = complete(client.internal.runner.result(reading))[0]
+    return contents.values()
+
+
+def _small_groups(records: Iterable[Record]) -> Iterator[list[Record]]:
+    """Yield groups of several small versions that have distinct names and fit in the memory budget."""
+    limit_bytes = own_buffers().group_bytes
+    for layer in _with_distinct_names(records):
+        yield from (group for group in grouped_by_size(layer, limit_bytes) if len(group) > 1)
+
+
+def _with_distinct_names(records: Iterable[Record]) -> Iterable[list[Record]]:
+    """Return a list with the first version of each page, a list with the second ones, and so on."""
+    name_of = attrgetter("name")
+    layers: dict[int, list[Record]] = {}
+    for _, versions in groupby(sorted(records, key=name_of), name_of):
+        for number, record in enumerate(versions):
+            layers.setdefault(number, []).append(record)
+    return layers.values()

@@ -38,24 +38,22 @@ from dws.balancer.core.events import (
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.core.versions import VersionCounter
 from dws.balancer.ha.comparison import SumComparison
-from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.history.background import BackgroundWriter, Purging
 from dws.balancer.history.leftovers import EndedUploads, OldReleases
 from dws.balancer.history.lifecycle import Lifecycle
 from dws.balancer.history.planner import HistoryPlanner
-from dws.balancer.history.purging import Purging
 from dws.balancer.history.timekeeping import Timekeeping
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.health import PROBE_TIMEOUT_S, Health, Probe, is_from
 from dws.balancer.members.load import LoadTracker
-from dws.balancer.members.membership import Members
+from dws.balancer.members.membership import Members, RejectedHellos
 from dws.balancer.members.partitions import Partitions, Reaching
 from dws.balancer.members.policy import LOAD_POLICIES
-from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.recovery.closure import Closure
 from dws.balancer.recovery.late_servers import LateServers, Merging
 from dws.balancer.replication.erasure import Erasures, WipeStep
-from dws.balancer.replication.garbage import GarbageCollector
+from dws.balancer.replication.garbage import GarbageCollector, VersionClaims
 from dws.balancer.replication.hot_pages import Demand, HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
 from dws.balancer.replication.misplaced import MisplacedReplicas
@@ -63,7 +61,6 @@ from dws.balancer.replication.over_replicated import Proof, SurplusReplicas
 from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair, SecondLook
 from dws.balancer.replication.under_replicated import HotPages
-from dws.balancer.replication.version_claims import VersionClaims
 from dws.balancer.requests.batches import Batches
 from dws.balancer.requests.config_gate import config_refusal
 from dws.balancer.requests.expiry import Expiry

@@ -11,9 +11,8 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.health import Health
 from dws.balancer.members.load import LoadTracker
-from dws.balancer.members.membership import Members
+from dws.balancer.members.membership import Members, RejectedHellos
 from dws.balancer.members.partitions import Partitions
-from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.recovery.closure import Closure
 from dws.balancer.replication.garbage import GarbageCollector

@@ -33,8 +33,7 @@ from dws.tenancy.records import (
     setting_of,
 )
 from dws.tenancy.records.kind import KINDS_BY_TYPE, Effect
-from dws.tenancy.records.registry import record_kind, removal_time, required_prefixes
-from dws.tenancy.removals import REMOVALS_KEPT
+from dws.tenancy.records.registry import REMOVALS_KEPT, record_kind, removal_time, required_prefixes
 from dws.tenancy.space import space_of
 
 #: The kept versions that one step of a recount examines.

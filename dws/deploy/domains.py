@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
 
-from dws.deploy.ordinary_pages import OrdinaryPages
+from dws.deploy.versions import OrdinaryPages
 from dws.errors import Conflict, NotAllowed, NotFound, Refused
 from dws.hazards import Hazard
 from dws.protocol.names import CONFIG_PREFIX

@@ -23,12 +23,13 @@ from dws.deploy.deploy import (
     DeployLock,
     Link,
     activate,
+    edited_contents,
     not_fatal,
+    rearranged,
     rehearse,
     take,
 )
 from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains, review_domains
-from dws.deploy.edits import edited_contents, rearranged
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.project import local_site
 from dws.deploy.release_files import ReleaseFile, download_files, list_files

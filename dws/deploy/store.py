@@ -23,7 +23,6 @@ from msgspec.structs import replace
 
 from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
-from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
 from dws.deploy.review import (
     Changes,
@@ -35,7 +34,7 @@ from dws.deploy.review import (
 )
 from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
-from dws.deploy.versions import UNREADABLE, SiteVersions
+from dws.deploy.versions import UNREADABLE, OrdinaryPages, SiteVersions
 from dws.errors import (
     BadName,
     BadRequest,

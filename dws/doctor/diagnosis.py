@@ -1,7 +1,12 @@
-"""Observes a cluster from this host, and applies all rules to the observations."""
+"""Observes a cluster from this host, and applies all rules to the observations.
+
+Each check runs on a thread, so that a slow or failed one does not hide the others.
+"""
 
 import http.client
+import logging
 import ssl
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -13,11 +18,9 @@ from urllib.parse import urlsplit
 
 from dws.auth.key_mismatch import refusal
 from dws.doctor.alerts.control import list_receivers
-from dws.doctor.app_survey import check_reservations, hidden_pages
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
-from dws.doctor.connection import Connection
-from dws.doctor.host_survey import HostSurvey, survey_hosts
+from dws.doctor.host_survey import Connection, HostSurvey, survey_hosts
 from dws.doctor.release_survey import CHECK_MAX_S, check_releases, recheck_releases
 from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.alerts import receiver_findings
@@ -25,11 +28,14 @@ from dws.doctor.rules.cluster import examine, is_steady
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
 from dws.doctor.rules.hosts import adapted_to_hosts
 from dws.doctor.rules.proxies import proxy_findings
-from dws.doctor.rules.refusals import refusals_query, refused_key_findings
-from dws.doctor.rules.tenancy import certificate_findings, refused_visitor_findings
+from dws.doctor.rules.tenancy import (
+    certificate_findings,
+    refusals_query,
+    refused_key_findings,
+    refused_visitor_findings,
+)
 from dws.doctor.site_checks import check_cluster, cluster_sites
-from dws.doctor.surveys import CpuBudget, Scan, Survey
-from dws.doctor.tenancy_survey import check_tenancy, closed_folders
+from dws.doctor.tenancy_survey import check_reservations, check_tenancy, closed_folders, hidden_pages
 from dws.errors import DwsError
 from dws.host.logs.reader import read_logs
 from dws.host.overview.listing import listing_of
@@ -41,6 +47,13 @@ from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOMAINS, PROXIES
 from dws.tenancy.records.domains import RULE_PARTS
+
+_log = logging.getLogger("dws.doctor")
+
+#: The nodes use less CPU time to answer a check than the check uses itself.
+COST_FACTOR: Final = 2.0
+#: On Windows, Ctrl-C does not interrupt a wait.
+_WAIT_STEP_S: Final = 0.5
 
 #: Time between the two status requests, unless the cluster is steady. A rejected server retries every second.
 _BETWEEN_S: Final = 1.5
@@ -59,6 +72,94 @@ _DEAD_MAX: Final = 5
 _AT_ONCE: Final = 32
 
 _Check = Callable[[Client], Iterable[Finding]]
+
+
+def carried_over(earlier: Iterable[Finding], found: Sequence[Finding]) -> list[Finding]:
+    """Return `found`, and those of a check's earlier findings that it could not examine this time."""
+    # A notice about one site names its folder. Any other notice may concern every finding.
+    gaps = tuple(it.where if it.where.endswith("/") else "" for it in found if is_unchecked(it))
+    renewed = {(it.code, it.where) for it in found}
+    kept = (it for it in earlier if it.where.startswith(gaps) and not is_unchecked(it))
+    return [*found, *(it for it in kept if (it.code, it.where) not in renewed)]
+
+
+class Survey:
+    """The last findings of one check, and the only thread that runs it.
+
+    Args:
+        code: The code of the notice that `subject` could not be checked.
+    """
+
+    def __init__(self, code: str, subject: str) -> None:
+        self._code, self._subject = code, subject
+        self._thread: threading.Thread | None = None
+        self._logged_error = ""
+        self.found: list[Finding] = []
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def start(self, check: Callable[[], Iterable[Finding]]) -> None:
+        """Start the check, unless its last run has not ended."""
+        if not self.is_running:
+            self._thread = threading.Thread(target=self._run, args=(check,), name="dws-doctor", daemon=True)
+            self._thread.start()
+
+    def wait(self, deadline: float) -> list[Finding]:
+        """Return the new findings, or at the deadline the earlier ones with a notice."""
+        while self._thread and self.is_running and (left_s := deadline - time.monotonic()) > 0:
+            self._thread.join(min(left_s, _WAIT_STEP_S))
+        return self._while_running() if self.is_running else self.found
+
+    def _while_running(self) -> list[Finding]:
+        return carried_over(self.found, [self._unchecked("the check has not finished yet")])
+
+    def _run(self, check: Callable[[], Iterable[Finding]]) -> None:
+        found: list[Finding] = []
+        try:
+            found += check()
+        except (DwsError, OSError) as error:
+            found.append(self._unchecked(str(error)))
+        except Exception as error:
+            found.append(self._unchecked(repr(error)))
+            if self._logged_error != type(error).__name__:
+                self._logged_error = type(error).__name__
+                _log.exception("%s could not be checked", self._subject)
+        self.found = carried_over(self.found, found)
+
+    def _unchecked(self, reason: str) -> Finding:
+        text = f"{self._subject} could not be checked: {reason}"
+        return notice(self._code, "cluster", text, "run `dws doctor` again")
+
+
+class Scan(Survey):
+    """A survey whose cost grows with the cluster. Its findings stay valid until the next run has ended."""
+
+    _has_ended = False
+
+    def _while_running(self) -> list[Finding]:
+        return self.found if self._has_ended else super()._while_running()
+
+    def _run(self, check: Callable[[], Iterable[Finding]]) -> None:
+        super()._run(check)
+        self._has_ended = True
+
+
+class CpuBudget:
+    """Spaces out the runs of a check, so that it takes at most `share` of a core in the whole cluster."""
+
+    def __init__(self, share: float) -> None:
+        self._share = share
+        self._due_at = -inf
+
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._due_at
+
+    def charge(self, own_s: float, remote_s: float = 0.0) -> None:
+        """Account for a run's CPU time. `remote_s` is work of the nodes that does not grow with `own_s`."""
+        self._due_at = time.monotonic() + (COST_FACTOR * own_s + remote_s) / self._share
 
 
 def probe_servers(session: Connection, status: ClusterStatus) -> dict[int, ServerProbe]:

@@ -2,10 +2,9 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
-from dws.auth.keys import ClusterKeys
-from dws.doctor.connection import Connection
+from dws.auth.keys import ClientKey, ClusterKeys
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.hosts import host_findings
 from dws.errors import DwsError
@@ -19,6 +18,20 @@ from dws.sdk.client import Client
 
 _TIMEOUT_S: Final = 2.0
 _ASK_ON_A_HOST: Final = "run `dws host ls` as root on one of the hosts"
+
+
+class Connection(Protocol):
+    """The way in which the checks reach a cluster. The command line's `Session` is one implementation."""
+
+    @property
+    def balancer(self) -> str: ...
+    @property
+    def key(self) -> ClientKey | None: ...
+    @property
+    def keys(self) -> Path | None: ...
+    @property
+    def host_of_keys(self) -> HostDirectory | None: ...
+    def client(self, *, timeout_s: float = ..., on_silence: None = ...) -> Client: ...
 
 
 class HostSurvey(NamedTuple):

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dws.errors import BadRequest, IntegrityError, NotFound, Refused
 from dws.importing import settings_merge as merge
-from dws.importing.applied_rules import AppliedRule, with_rules
+from dws.importing.key_plan import AppliedRule, with_rules
 from dws.importing.ledger import is_imported
 from dws.importing.omissions import Omission, OnOmission
 from dws.importing.settings_merge import Part

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.backup.base.reporter import Reporter
+from dws.backup.base.interface import Reporter
 from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
 from dws.errors import ConfigError, DwsError, NotAllowed, Refused, Unreachable
 from dws.importing.buckets import BucketImport

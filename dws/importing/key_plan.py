@@ -9,6 +9,9 @@ The ledger has these entries:
 | `_old_key` | anything, if the version became current only so that newer ones could follow |
 | `_top_key` | the id of what an import left as the newest entry of a page |
 | `_next_key` | the newest id, or the labels, after the change that is under way, in case of a kill |
+
+A lifecycle rule takes the same steps as a client, so a removal in dws counts as that of an imported rule if
+the rule was due at that time.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -19,13 +22,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.backup.restore_versions import NO_LOCK, UNRETAINED, lock_of, retention_of
-from dws.importing.applied_rules import AppliedRule, Loss, explains
 from dws.importing.ledger import NOTHING, Ledger, Notes, hash_of, stamp_of
 from dws.importing.source_versions import NULL_VERSION, SourceVersion
 from dws.protocol.extras import TAGS, with_tags
-from dws.protocol.messages import ABSENT, ObjectLock, PageVersion
-from dws.tenancy.lifecycle import Candidate
+from dws.protocol.messages import ABSENT, ObjectLock, PageVersion, Revision
+from dws.tenancy.lifecycle import Candidate, covers, current_due_at, noncurrent_due_at
+from dws.tenancy.records import LifecycleRule
 from dws.web.s3.wire.metadata import etag_of
+
+_ENDED_RULES_MAX: Final = 1000
+#: The importing machine's clock may differ from the balancer's by this much.
+_CLOCK_SKEW_S: Final = 900.0
 
 WRITTEN: Final = "it was written in dws, and is kept as it is there"
 DELETED: Final = "it was imported, but then deleted, rolled back or not restored in dws, and is kept that way"
@@ -42,6 +49,60 @@ VERSION_DELETED: Final = (
 _DROPS_MAX: Final = 100
 #: Stands for the newest entry of a page that has none.
 _EMPTY: Final = hash_of("empty")
+
+
+class AppliedRule(NamedTuple):
+    """A rule that an import enabled, with the Unix times of the bucket's first import and the rule's end."""
+
+    rule: LifecycleRule
+    first_import_at: float
+    ended_at: float = 0.0
+
+
+class Loss(NamedTuple):
+    """What is still known about an imported version or delete marker that was removed in dws.
+
+    Attributes:
+        revision: Its times, if the bucket's history has them.
+        candidate: Its size and tags, if they are known.
+        is_marker: None if that is unknown.
+        modified: Its date at the source, or 0.
+    """
+
+    revision: Revision | None
+    candidate: Candidate | None
+    is_marker: bool | None
+    modified: float = 0.0
+
+
+def with_rules(
+    applied: Sequence[AppliedRule], rules: Sequence[LifecycleRule], first_import_at: float, now: float
+) -> tuple[AppliedRule, ...]:
+    """Return the applied rules of a bucket whose imported rules are now `rules`."""
+    ended = [it._replace(ended_at=it.ended_at or now) for it in applied if it.rule not in rules]
+    enabled = (AppliedRule(it, first_import_at) for it in rules if it.is_enabled)
+    return (*ended[-_ENDED_RULES_MAX:], *enabled)
+
+
+def explains(applied: AppliedRule, loss: Loss, now: float, *, was_newest: bool) -> bool:
+    """Return True if a rule for the page's name can have caused a loss. In doubt it has, which keeps data."""
+    rule, revision = applied.rule, loss.revision
+    if loss.candidate and not covers(rule, loss.candidate):
+        return False
+    end = (applied.ended_at or now) + _CLOCK_SKEW_S
+    if revision is None:
+        earliest = max(applied.first_import_at, loss.modified)
+        revision, lost_at = Revision(1, since=earliest, until=earliest), end
+    elif was_newest and not loss.is_marker:
+        lost_at = revision.until if revision.was_removed else 0.0
+    else:
+        lost_at = revision.dropped_at
+    if not lost_at or (applied.ended_at and lost_at > end):
+        return False
+    if not was_newest:
+        return noncurrent_due_at(rule, revision, rule.keep_noncurrent) <= lost_at
+    may_be_lone_marker = rule.expire_markers and loss.is_marker is not False
+    return may_be_lone_marker or current_due_at(rule, revision.since) <= lost_at
 
 
 class Wanted(Struct, frozen=True, gc=False):

@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dws.backup.locked_versions import listed_versions
-from dws.importing.applied_rules import AppliedRule
+from dws.backup.listing import listed_versions
 from dws.importing.key_plan import (
     DELETED,
     NOT_EXPIRED,
     VERSION_DELETED,
+    AppliedRule,
     Drop,
     Expired,
     KeyPlan,

@@ -16,8 +16,7 @@ from dws.bulk.executor import execute
 from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
-from dws.importing.applied_rules import AppliedRule
-from dws.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
+from dws.importing.key_plan import OTHER_SOURCE, AppliedRule, Drop, KeyPlan, Wanted, Write
 from dws.importing.key_reader import KeyReader
 from dws.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
 from dws.importing.omissions import OnOmission

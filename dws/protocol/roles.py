@@ -1,8 +1,7 @@
 """Authorization roles, and the role that each message requires in a cluster with authentication."""
 
-from typing import Any, Final, get_args
+from typing import Any, Final
 
-from dws.protocol import messages
 from dws.protocol.messages import (
     ABSENT,
     Abort,
@@ -145,9 +144,3 @@ def admin_only_page(message: object) -> str | None:
     else:
         return None
     return next((name for name in names if kind_of(name) in SYSTEM), None)
-
-
-def requests() -> set[type[Any]]:
-    """Return all message types that a node can receive, other than replies."""
-    kinds = (messages.ClientRequest, messages.ServerRequest, messages.PageRequest, messages.Job)
-    return {each for kind in kinds for each in get_args(kind)} | {Beat, AppBeat, AppTalk, FrontEndBeat}

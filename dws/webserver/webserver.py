@@ -54,7 +54,7 @@ from dws.protocol.messages import (
 from dws.protocol.names import sums_digest
 from dws.stores.interface import DropRecords, EraseStep, OpResult, PageStore
 from dws.webserver.assembling import Assemblies, SourcesLookup, SpanLink, SpanWrite
-from dws.webserver.copying import ChunkWrite, CopyLink, Question
+from dws.webserver.copying import ChunkWrite, CopyCommit, CopyJobs, CopyLink, FailureReport, Question
 from dws.webserver.effects import AnswerData, AskPeer, FilesDiscard, Publish, Report, Write
 from dws.webserver.events import (
     BalancerAdded,
@@ -76,7 +76,6 @@ from dws.webserver.events import (
     Written,
 )
 from dws.webserver.integrity import Integrity, SmallWrite
-from dws.webserver.jobs import CopyCommit, CopyJobs, FailureReport
 from dws.webserver.load_stats import HttpLag, LoadStats
 from dws.webserver.registration import (
     ChangesReport,

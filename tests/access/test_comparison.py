@@ -11,8 +11,7 @@ from dws.access.comparison import Comparison
 from dws.access.exposure import Guards
 from dws.access.password_lines import ineffective_passwords
 from dws.access.site_rules import Rules
-from dws.deploy.deploy import Contents
-from dws.deploy.edits import rearranged
+from dws.deploy.deploy import Contents, rearranged
 from dws.deploy.review import edit_record, edits_among
 from dws.deploy.rule_files import check_passwords_kept, joined_sections
 from dws.errors import BadName, BadRequest, NotFound, Refused

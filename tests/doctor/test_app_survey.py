@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws import Site
-from dws.doctor.app_survey import check_app_buckets, check_reservations, hidden_pages
+from dws.doctor.tenancy_survey import check_app_buckets, check_reservations, hidden_pages
 from dws.protocol.names import reservation_name
 from tests.support.app_processes import app
 from tests.support.launcher.cluster import new_name

@@ -7,9 +7,9 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from dws.doctor import diagnosis, release_survey, surveys
+from dws.doctor import diagnosis, release_survey
+from dws.doctor.diagnosis import CpuBudget, Scan, Survey, carried_over
 from dws.doctor.rules.findings import notice, problem
-from dws.doctor.surveys import CpuBudget, Scan, Survey, carried_over
 from dws.errors import TimedOut
 
 A, B = (problem("broken", where, "", "") for where in ("/a/", "/b/"))
@@ -60,7 +60,7 @@ def test_slow_check_is_neither_awaited_nor_started_twice(kind, has_run, meanwhil
 def test_costly_check_runs_less_often(monkeypatch, own_s, remote_s, runs):
     budget = CpuBudget(0.01)
     for now in range(0, 3600, 20):
-        monkeypatch.setattr(surveys, "time", SimpleNamespace(monotonic=lambda now=now: now))
+        monkeypatch.setattr(diagnosis, "time", SimpleNamespace(monotonic=lambda now=now: now))
         if budget.is_due:
             budget.charge(own_s, remote_s)
             runs -= 1

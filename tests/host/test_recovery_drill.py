@@ -16,7 +16,7 @@ from botocore.session import Session
 from msgspec.structs import replace
 
 import dws
-from dws.backup.locked_versions import listed_versions
+from dws.backup.listing import listed_versions
 from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Location
 from dws.protocol.limits import MIB

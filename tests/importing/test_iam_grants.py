@@ -10,7 +10,7 @@ from random import Random
 import msgspec
 import pytest
 
-from dws.importing.iam_grants import Level, includes, limit_options, restrictions, translate
+from dws.importing.iam_plan import Level, includes, limit_options, restrictions, translate
 from dws.importing.iam_policies import Rights, Rule, Statement
 from dws.tenancy.records.restrictions import Right
 from tests.importing.iam_files import OBJECTS, READ, allow, deny, prefix_like

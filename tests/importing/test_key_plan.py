@@ -7,8 +7,18 @@ import pytest
 from msgspec.structs import replace
 
 from dws.importing import key_plan
-from dws.importing.applied_rules import AppliedRule, Loss, explains
-from dws.importing.key_plan import Drop, Verb, Wanted, id_of, notes_after, notes_before, plan_key
+from dws.importing.key_plan import (
+    AppliedRule,
+    Drop,
+    Loss,
+    Verb,
+    Wanted,
+    explains,
+    id_of,
+    notes_after,
+    notes_before,
+    plan_key,
+)
 from dws.importing.ledger import NOTHING, STAMP, Ledger, Stamp, hash_of
 from dws.importing.objects import is_wipe
 from dws.importing.source_versions import SourceVersion

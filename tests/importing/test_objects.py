@@ -10,9 +10,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from dws.backup.locked_versions import listed_versions
+from dws.backup.listing import listed_versions
 from dws.importing import key_plan, key_reader, objects, source_documents
-from dws.importing.applied_rules import AppliedRule
+from dws.importing.key_plan import AppliedRule
 from dws.importing.objects import Comparison, ObjectImport
 from dws.importing.source import Source, SourceBucket
 from dws.importing.source_content import SourceContent

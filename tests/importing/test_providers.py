@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 import pytest
 from msgspec.structs import replace
 
-from dws.backup.locked_versions import listed_versions
+from dws.backup.listing import listed_versions
 from dws.backup.stores import s3_reader
 from dws.cli import exits
 from dws.importing import source

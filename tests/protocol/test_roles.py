@@ -1,13 +1,17 @@
 """Each message takes a role, and a role may send what those before it may."""
 
 from itertools import pairwise
+from typing import get_args
 
-from dws.protocol.messages import Drain, Fetch, Hello, Remove
-from dws.protocol.roles import ADMIN, ALLOWED, NODE, READ, ROLES, TAKES, WRITE, requests
+from dws.protocol import messages
+from dws.protocol.messages import AppBeat, AppTalk, Beat, Drain, Fetch, FrontEndBeat, Hello, Remove
+from dws.protocol.roles import ADMIN, ALLOWED, NODE, READ, ROLES, TAKES, WRITE
 
 
 def test_every_request_message_has_a_required_role() -> None:
-    assert requests() == set(TAKES), "a new message gets its line in dws/protocol/roles.py"
+    kinds = (messages.ClientRequest, messages.ServerRequest, messages.PageRequest, messages.Job)
+    requests = {each for kind in kinds for each in get_args(kind)} | {Beat, AppBeat, AppTalk, FrontEndBeat}
+    assert requests == set(TAKES), "a new message gets its line in dws/protocol/roles.py"
     assert set(TAKES.values()) == set(ROLES)
 
 

@@ -231,7 +231,7 @@ PLANTED = {
     ),
     "kept": Planted(
         description="A version is purged half a second early.",
-        module="dws/balancer/history/purging.py",
+        module="dws/balancer/history/background.py",
         old="earliest - keep_s",
         new="earliest - keep_s + 0.5",
         options=HISTORY,

@@ -10,7 +10,7 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.replication.version_claims import LIFETIME_MIN_S, VersionClaims
+from dws.balancer.replication.garbage import LIFETIME_MIN_S, VersionClaims
 from dws.catalog.entries import name_in
 from dws.client.download import ReadPages
 from dws.client.operation import SimpleRequest

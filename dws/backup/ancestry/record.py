@@ -10,9 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.backup.ancestry.rules import MARK_BYTES, Lineage, Origin
-from dws.backup.base.interface import Backups
+from dws.backup.base.interface import Backups, Reporter
 from dws.backup.base.manifest import Position
-from dws.backup.base.reporter import Reporter
 from dws.errors import Conflict, DwsError, NotAllowed
 from dws.protocol.messages import ABSENT, ClusterStatus
 from dws.sdk.audited import RecordWrite, write_records, write_status

@@ -11,9 +11,8 @@ from msgspec.structs import replace
 
 from dws.backup.ancestry.record import read_lineage
 from dws.backup.ancestry.rules import Origin, Verdict, judge
-from dws.backup.base.interface import Backups, BackupWriter, DamagedManifest
+from dws.backup.base.interface import Backups, BackupWriter, DamagedManifest, Reporter
 from dws.backup.base.manifest import CONTENT_KINDS, Dispute, Takeover
-from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.errors import Conflict, DwsError, IntegrityError
 from dws.primitives.stored_times import DOWNTIME_MAX_S, is_misdated

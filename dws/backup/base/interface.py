@@ -6,17 +6,16 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, time, timedelta
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, Protocol
 
 from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
-from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.backup.stores.interface import StoreError
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.primitives.stored_times import is_misdated
 from dws.runtime.spill import difference, spilled_set
-from dws.sdk.client import Client
+from dws.sdk.client import Client, Progress
 from dws.tenancy.records.backup_results import BucketReport
 
 #: A backup is named after its time, so names sort chronologically.
@@ -24,6 +23,16 @@ _NAME: Final = "%Y%m%dT%H%M%SZ"
 
 #: Writes a page's content to a stream, and returns the page.
 Download = Callable[[BinaryIO], Page]
+
+
+class Reporter(Protocol):
+    """A receiver of progress and messages, such as a progress bar. Page names in messages are not escaped."""
+
+    def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "file") -> None: ...
+    def advance(self, items: int = 1, size_bytes: int = 0) -> None: ...
+    def __call__(self, update: Progress) -> None: ...
+    def say(self, text: str) -> None: ...
+    def warn(self, text: str) -> None: ...
 
 
 class BackupRunning(ConfigError):

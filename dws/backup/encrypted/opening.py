@@ -6,10 +6,9 @@ from contextlib import closing, contextmanager
 from dws.backup.encrypted.keys import RecoveryKey, WriteKey
 from dws.backup.encrypted.layout import SNAPSHOTS, is_leftover, is_object
 from dws.backup.encrypted.lock import WriterLock
-from dws.backup.encrypted.manifests import EncryptedBackups
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import request_pool
-from dws.backup.encrypted.reader import EncryptedReader
+from dws.backup.encrypted.reader import EncryptedBackups, EncryptedReader
 from dws.backup.encrypted.scratch import scratch_database
 from dws.backup.encrypted.writer import EncryptedWriter
 from dws.backup.stores.interface import Store

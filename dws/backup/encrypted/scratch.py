@@ -2,15 +2,18 @@
 
 import sqlite3
 import threading
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Final, Generic, TypeVar
 
 import msgspec
+from msgspec import msgpack
 
 from dws.backup.base.buffers import own_buffers
+from dws.backup.encrypted.layout import Line
 from dws.errors import DwsError
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import KIB
@@ -20,6 +23,11 @@ _STATEMENT_ROWS: Final = 50
 _Value = TypeVar("_Value")
 #: The batches of a restore look up their content from several threads.
 _lookups = threading.Lock()
+
+_BUFFERED_CHUNKS: Final = 5000
+
+#: The pack, the digest and the size of a chunk.
+Use = tuple[str, str, int]
 
 
 @contextmanager
@@ -120,3 +128,46 @@ class Rows(Generic[_Value]):
     def clear(self) -> None:
         self._execute(f"DELETE FROM {self._name}")
         self.count = 0
+
+
+def uses_of(line: Line) -> list[Use]:
+    return [(chunk.block.pack, chunk.digest, chunk.size_bytes) for chunk in line.chunks or ()]
+
+
+class PackUsage:
+    """Counts how much of each pack a manifest refers to. It loads at most one pack's chunks at a time."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self._sizes: defaultdict[str, dict[str, int]] = defaultdict(dict)
+        """The sizes of the buffered chunks, by pack and digest."""
+        self._count = 0
+        database.execute("CREATE TABLE usage (pack TEXT, sizes BLOB)")
+        database.execute("CREATE INDEX usage_packs ON usage (pack)")
+
+    def add(self, uses: Iterable[Use]) -> None:
+        for pack, digest, size_bytes in uses:
+            self._sizes[pack][digest] = size_bytes
+            self._count += 1
+        if self._count >= _BUFFERED_CHUNKS:
+            self._flush()
+
+    def used_bytes(self) -> Iterator[tuple[str, int]]:
+        """Yield each pack with the total size of its distinct chunks."""
+        self._flush()
+        rows = self._database.execute("SELECT pack, sizes FROM usage ORDER BY pack")
+        for pack, parts in groupby(rows, itemgetter(0)):
+            sizes: dict[str, int] = {}
+            for _, part in parts:
+                sizes |= msgpack.decode(part)
+            yield pack, sum(sizes.values())
+
+    def clear(self) -> None:
+        self._sizes.clear()
+        self._database.execute("DELETE FROM usage")
+
+    def _flush(self) -> None:
+        rows = ((pack, msgpack.encode(sizes)) for pack, sizes in self._sizes.items())
+        self._database.executemany("INSERT INTO usage VALUES (?, ?)", rows)
+        self._sizes.clear()
+        self._count = 0

@@ -12,9 +12,8 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.base.interface import BackupRunning, BackupWriter, Download, SideChecks
+from dws.backup.base.interface import BackupRunning, BackupWriter, Download, Reporter, SideChecks
 from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
-from dws.backup.base.reporter import Reporter
 from dws.backup.encrypted.layout import (
     BASELINE,
     DISPUTE,
@@ -34,15 +33,13 @@ from dws.backup.encrypted.layout import (
     is_leftover,
     is_object,
 )
-from dws.backup.encrypted.lists import ListWriter, reusable_lists
+from dws.backup.encrypted.lists import ListWriter, PreviousManifest, reusable_lists
 from dws.backup.encrypted.lock import WriterLock
-from dws.backup.encrypted.manifests import EncryptedBackups
 from dws.backup.encrypted.metadata import MetadataStore
-from dws.backup.encrypted.pack_usage import PackUsage, uses_of
 from dws.backup.encrypted.packer import ContentStream, Packer
 from dws.backup.encrypted.parallel import run_ahead
-from dws.backup.encrypted.previous import PreviousManifest
-from dws.backup.encrypted.scratch import Rows
+from dws.backup.encrypted.reader import EncryptedBackups
+from dws.backup.encrypted.scratch import PackUsage, Rows, uses_of
 from dws.backup.stores.interface import DefaultRetention, Store, StoreError, StoreFull, StoreUnavailable
 from dws.backup.stores.survey import survey
 from dws.client.download import Page
@@ -215,19 +212,16 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def _check_packs(self, packs: dict[str, PackInfo], reporter: Reporter) -> None:
         # The first refusal ends the check, because each further request could wait for its retries.
         with self.checks.attempt("checking the stored content"):
-            self._find_bad_packs(packs, reporter)
-
-    def _find_bad_packs(self, packs: dict[str, PackInfo], reporter: Reporter) -> None:
-        reporter.begin("verify", len(packs), unit="file")
-        for name, check in run_ahead(
-            self._pool, lambda it: self._read_back(it, packs[it]), packs, _PACKS_AHEAD
-        ):
-            try:
-                check.result()
-            except IntegrityError as error:
-                self._bad_packs.add(name)
-                self._note_damage(name, error, reporter)
-            reporter.advance(1, packs[name].size_bytes)
+            reporter.begin("verify", len(packs), unit="file")
+            for name, check in run_ahead(
+                self._pool, lambda it: self._read_back(it, packs[it]), packs, _PACKS_AHEAD
+            ):
+                try:
+                    check.result()
+                except IntegrityError as error:
+                    self._bad_packs.add(name)
+                    self._note_damage(name, error, reporter)
+                reporter.advance(1, packs[name].size_bytes)
 
     def _read_back(self, pack: str, info: PackInfo) -> None:
         hasher, size_bytes = blake3(), 0

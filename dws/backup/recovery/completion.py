@@ -9,8 +9,7 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.backup.ancestry.record import note_restore
-from dws.backup.base.interface import BackupReader
-from dws.backup.base.reporter import Reporter
+from dws.backup.base.interface import BackupReader, Reporter
 from dws.backup.key_record import install_key
 from dws.backup.recovery.plan import RecoveryPlan
 from dws.backup.restore import Restore

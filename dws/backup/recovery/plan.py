@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.backup.base.interface import BackupReader
+from dws.backup.base.manifest import private_setting
 from dws.backup.baseline import backup_to_restore
-from dws.backup.saved_config import private_setting
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.targets import Target, open_reader
 from dws.errors import Refused, WrongCluster

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.access.basic_auth import states_above
-from dws.backup.base.reporter import Reporter
+from dws.backup.base.interface import Reporter
 from dws.backup.encrypted.scratch import scratch_database
 from dws.backup.salvage.folder import OWN, File, Folder, opened_folder
 from dws.backup.salvage.inventory import Inventory

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, TextIO
 
 from blake3 import blake3
 
-from dws.backup.base.reporter import Reporter
+from dws.backup.base.interface import Reporter
 from dws.errors import ConfigError
 from dws.primitives.printable import printable
 from dws.protocol.limits import MIB, TIME_MAX

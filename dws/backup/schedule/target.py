@@ -15,8 +15,7 @@ from nacl.secret import SecretBox
 
 from dws.auth.keys import ClusterKeys
 from dws.backup.ancestry.standing import Standing, standing_of
-from dws.backup.base.interface import BackupRunning, BackupWriter
-from dws.backup.base.reporter import Reporter
+from dws.backup.base.interface import BackupRunning, BackupWriter, Reporter
 from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up
 from dws.backup.encrypted.opening import inspecting

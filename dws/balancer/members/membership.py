@@ -3,14 +3,16 @@
 from collections import Counter
 from typing import Final
 
+from msgspec.structs import replace
+
 from dws.balancer.members.failure_domains import FailureDomains
 from dws.balancer.members.server import Server
 from dws.errors import BadRequest, BehindCatalog, DwsError, OverBound, Refused, Stale, TryAgain, WrongCluster
 from dws.primitives.versions import old_peer_refusal
 from dws.protocol.addresses import endpoint_error
 from dws.protocol.config import Config
-from dws.protocol.limits import REBUILD_EPOCH_STEP, SERVER_NUMBER_MAX, SERVERS_MAX
-from dws.protocol.messages import ALIVE, DEAD, JOINING, Error, Hello, ServerRef
+from dws.protocol.limits import REBUILD_EPOCH_STEP, REFUSED_MAX, SERVER_NUMBER_MAX, SERVERS_MAX, TEXT_MAX
+from dws.protocol.messages import ALIVE, DEAD, JOINING, Error, Hello, RefusedServer, ServerRef
 from dws.protocol.places import full_place, parse_place
 from dws.stores.interface import CatalogHead, KnownServer
 from patterns.heartbeat import Watcher
@@ -24,6 +26,9 @@ _NAMED_MAX: Final = 5
 #: number of copies.
 _FIRST_START_S: Final = 15.0
 _FURTHER_SERVERS_S: Final = 2.0
+
+#: A rejected server retries every second. After this long without a retry, it is no longer reported.
+_GONE_S: Final = 30.0
 
 
 class Members:
@@ -292,3 +297,25 @@ def _names_of(servers: list[Server]) -> str:
     names = sorted(server.name for server in servers)
     more = len(names) - _NAMED_MAX
     return ", ".join(names[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+class RejectedHellos:
+    """A size-limited list of the servers whose registration (Hello) was rejected, for status reports."""
+
+    def __init__(self) -> None:
+        self._last: dict[bytes, tuple[RefusedServer, float]] = {}  # id → (refusal, time), oldest first
+
+    def refused(self, hello: Hello, why: DwsError, now: float) -> None:
+        self._last.pop(hello.server, None)
+        if len(self._last) == REFUSED_MAX:
+            del self._last[next(iter(self._last))]
+        refusal = RefusedServer(hello.name, hello.pages, why.code, str(why)[:TEXT_MAX], age_s=0.0)
+        self._last[hello.server] = refusal, now
+
+    def accepted(self, server: bytes) -> None:
+        self._last.pop(server, None)
+
+    def recent(self, now: float) -> list[RefusedServer]:
+        """Return the recently rejected servers, newest first."""
+        newest_first = reversed(self._last.values())
+        return [replace(refusal, age_s=now - at) for refusal, at in newest_first if now - at < _GONE_S]

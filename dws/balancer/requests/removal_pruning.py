@@ -1,4 +1,4 @@
-"""Forgets the oldest revoked keys, removed domains and removed certificates (dws/tenancy/removals.py).
+"""Forgets the oldest revoked keys, removed domains and removed certificates from the configuration.
 
 A record stays while any web server may have an older version of it, which a rebuild would bring back.
 """

@@ -16,10 +16,9 @@ from dws.bulk.executor import execute
 from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.bulk.review import ALLOW_UNSEEN, NewGuards, Review
-from dws.bulk.undo.checks import former_apps_of
+from dws.bulk.undo.guards import unreviewed_files
 from dws.bulk.undo.plan import UndoChange, are_same, change_for, fences_for, schedule_of
-from dws.bulk.undo.publication import unreviewed_files
-from dws.bulk.undo.survey import UndoReport, UndoResult, UndoSurvey, check_version_restore
+from dws.bulk.undo.survey import UndoReport, UndoResult, UndoSurvey, check_version_restore, former_apps_of
 from dws.client.results import OnProgress, Progress
 from dws.errors import Conflict
 from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted

@@ -11,8 +11,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
+from dws.doctor.alerts.messages import AlertState, decode_state
 from dws.doctor.alerts.receivers import RECEIVERS_MAX, UNSEALABLE, ReceiverInfo, info_of, receiver_of
-from dws.doctor.alerts.state import AlertState, decode_state
 from dws.doctor.alerts.urls import masked
 from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, NotFound, OverBound, TimedOut
 from dws.protocol.messages import ABSENT, Record

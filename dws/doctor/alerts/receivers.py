@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, convert
 
-from dws.doctor.alerts.state import AlertState, Delivery
+from dws.doctor.alerts.messages import AlertState, Delivery
 from dws.protocol.messages import Record
 from dws.protocol.names import RECEIVER_PAGES
 from dws.tenancy.records import view_of

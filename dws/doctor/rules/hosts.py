@@ -1,18 +1,17 @@
-"""The rules of `dws doctor` for a cluster of hosts."""
+"""The rules of `dws doctor` for a cluster of hosts, and for the damage that they have repaired."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from dws.doctor.rules.findings import Finding, notice, problem
-from dws.doctor.rules.repairs import repair_findings
 from dws.doctor.rules.space import more_space_remedy
 from dws.host.etcd.versions import version_problem
 from dws.host.overview.health import problems_of, recovery_advice
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import repair_shortage, survival
-from dws.host.report import HostReport, MemoryReport
+from dws.host.report import HostReport, MemoryReport, RepairReport
 from dws.host.roster import VOTERS, Host, HostState
 from dws.protocol.limits import MIB
 
@@ -26,6 +25,12 @@ _DRAIN: Final = frozenset({"draining", "drained"})
 _SHORT_SHARE: Final = 0.15
 _AMPLE_BYTES: Final = 256 * MIB
 _REPEATED_KILLS: Final = 3
+
+REPAIRED: Final = "damage-repaired"
+LOSS: Final = "damage-loss"
+#: How long a repair raises an alert. The alert ends before the first daily reminder would be sent.
+_NEW_S: Final = 3600.0
+_LISTED_MAX: Final = 3
 
 
 def host_findings(seen: Snapshot) -> list[Finding]:
@@ -178,3 +183,21 @@ def _more_memory(host_name: str, memory: MemoryReport) -> str:
         f"raise the memory limit of the container or service on {host_name}; with systemd:"
         f" systemctl set-property dws MemoryMax={2 * memory.total_bytes // MIB}M"
     )
+
+
+def repair_findings(host_name: str, repairs: Sequence[RepairReport]) -> Iterator[Finding]:
+    """Yield the findings about a host's repairs. Only a new loss is a problem."""
+    check = f"if damage recurs, check the disk and the memory of {host_name}: `journalctl -k`"
+    new = [it for it in repairs if it.age_s < _NEW_S]
+    if losses := [it for it in new if it.lost]:
+        remedy = f"restore what was lost from a backup (this becomes a notice after an hour); {check}"
+        yield problem(LOSS, host_name, f"could not repair all damage: {_listed(losses)}", remedy)
+    if complete := [it for it in new if not it.lost]:
+        yield notice(REPAIRED, host_name, f"repaired damage without a loss: {_listed(complete)}", check)
+    if earlier := sorted((it for it in repairs if it not in new), key=lambda it: not it.lost):
+        yield notice("earlier-damage", host_name, f"had damage in the last month: {_listed(earlier)}", check)
+
+
+def _listed(repairs: Sequence[RepairReport]) -> str:
+    texts = [f"in {it.path}, {it.repaired}" + (f" (lost: {it.lost})" if it.lost else "") for it in repairs]
+    return "; ".join(texts[:_LISTED_MAX]) + ("; the log has more" if len(texts) > _LISTED_MAX else "")

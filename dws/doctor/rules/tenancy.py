@@ -2,29 +2,36 @@
 
 Their findings are notices. The cluster works as it was configured, and scripts that wait for a healthy
 cluster, as during an update, must not wait for a customer's full bucket or DNS record. Only an expired
-certificate and an unreadable setting are problems, because a site that used to work is then down.
+certificate and an unreadable setting are problems, because a site that used to work is then down. So is a
+domain that publishes an app's private data.
 """
 
 import shlex
+from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from math import ceil
+from operator import attrgetter
 from typing import Final
 from urllib.parse import unquote
 
-from dws.access.visibility import CLOSED_REMEDY, stored_visibility, visibility
+from dws.access.password_settings import setting_for
+from dws.access.visibility import CLOSED_REMEDY, Visibility, stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.logs.entries import Entry, RequestEntry
+from dws.logs.query import LIMIT_MAX, Query
 from dws.primitives.plurals import names_text
+from dws.primitives.printable import shell_word
 from dws.protocol.messages import ClusterStatus, Record, SpaceUse
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
 from dws.protocol.public_names import is_reserved_host
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
+from dws.protocol.urls import is_rules_file
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
-from dws.tenancy.config import ClusterConfig, quota_of
+from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.records import AccessKey, Bucket
+from dws.tenancy.records import AccessKey, Bucket, Domain
 from dws.tenancy.space import breakdown_text, quota_remedy
 
 #: The quota that an older release's `dws restore` leaves on a bucket if it is interrupted.
@@ -43,6 +50,17 @@ _CERTIFICATE_TEXTS: Final = {
     CertificateState.EXPIRING: ("its certificate is overdue for renewal", ""),
     CertificateState.EXPIRED: ("its certificate has expired", ""),
 }
+
+#: A working application also gets other errors, such as 404, 409 and 412.
+_STATUSES: Final = ((401, 401), (403, 403))
+_HOUR_S: Final = 3600.0
+_REFUSALS_MIN: Final = 5
+#: After this long without a refusal, the mistake counts as corrected.
+_QUIET_S: Final = 900.0
+
+#: Where Django and Flask expect the files that everyone may read.
+STATIC_FOLDER: Final = "static/"
+HOME_PAGE: Final = "index.html"
 
 
 def was_closed_recently(root: Bucket, now: float) -> bool:
@@ -205,3 +223,84 @@ def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:
                 text += f"; it expires at {time_text(info.certificate.not_after)}"
             report = problem if info.state is CertificateState.EXPIRED else notice
             yield report(f"host-certificate-{info.state}", info.host, text, info.remedy or remedy)
+
+
+def refusals_query(now: float) -> Query:
+    return Query(statuses=_STATUSES, since=now - _HOUR_S, limit=LIMIT_MAX)
+
+
+def refused_key_findings(entries: Iterable[Entry], now: float) -> Iterator[Finding]:
+    """Yield a notice for each key that was refused several times in the last hour, and also recently.
+
+    A key's id is public, for example in a presigned URL, so anyone can cause refusals that name the key. The
+    finding must therefore stay a notice that is never sent as an alert.
+    """
+    refusals: dict[str, list[RequestEntry]] = defaultdict(list)
+    for entry in filter(refusals_query(now).matches, entries):
+        if isinstance(entry, RequestEntry) and entry.key:
+            refusals[entry.key].append(entry)
+    for key, found in sorted(refusals.items()):
+        latest = max(found, key=attrgetter("at"))
+        if len(found) >= _REFUSALS_MIN and latest.at >= now - _QUIET_S:
+            # The log keeps only a part of a flood, so the count is a lower bound.
+            text = f"at least {len(found):,} requests with this access key were refused in the last hour"
+            reason = f"the latest reason: {latest.reason or f'status {latest.status}'}"
+            remedy = f"see who sent them with `dws logs --key {shell_word(key)}`"
+            yield notice("access-key-refused", key, f"{text}; {reason}", remedy)
+
+
+def writable_folders(config: ClusterConfig, now: float) -> dict[str, str]:
+    """Return each prefix in which a key other than an admin's can store files, with that key's name."""
+    keys = (it for it in config.keys.values() if not (it.admin or it.why_invalid(now)))
+    return {prefix: key.name for key in keys for prefix in (*key.write, *key.objects)}
+
+
+def published_files(
+    config: ClusterConfig, domain: Domain, app_prefixes: Iterable[str], names: Iterable[str]
+) -> list[str]:
+    """Return the private files among `names` that a domain serves to anyone, apart from static files."""
+    root = domain.prefix
+    excluded = (
+        root + STATIC_FOLDER,
+        *(it for it in app_prefixes if len(it) > len(root)),
+        *(f"{root[:-1]}{it.path}/" for it in config.proxies.get(domain.host, ()) if it.path),
+    )
+    return [
+        name
+        for name in names
+        if visibility(config, name, domain.host) is Visibility.PUBLISHED
+        and not (name.startswith(excluded) or is_rules_file(name) or setting_for(config, name))
+    ]
+
+
+def app_bucket_findings(
+    domain: Domain, files: Sequence[str], writers: Mapping[str, str]
+) -> Iterator[Finding]:
+    """Yield a finding if the files that a domain publishes beside its app look like that app's data.
+
+    At the root of a domain's folder, stored files take precedence over an app. That is intended for a site
+    and for static files, but an application's uploads are then served past its login.
+
+    There are two signs: an access key stores files there, and the folder has no home page. One sign gives a
+    notice, and both give a problem.
+
+    Args:
+        writers: The result of `writable_folders`.
+    """
+    written = [(name, key) for name in files for prefix, key in writers.items() if name.startswith(prefix)]
+    is_site = domain.prefix + HOME_PAGE in files
+    if not files or (is_site and not written):
+        return
+    example, key = written[0] if written else (files[0], "")
+    bucket = top_folder(example)
+    text = (
+        f"anyone can download the files of the private bucket {bucket} from this domain, without the app's"
+        f" login, such as /{example.removeprefix(domain.prefix)}"
+    )
+    if key:
+        text += f"; the access key {key} stores files there"
+    remedy = (
+        "if they are the app's data, move them to a bucket that has no domain; if the whole bucket is meant"
+        f" for everyone, run `dws bucket set {shlex.quote(bucket)} --public`"
+    )
+    yield (problem if key and not is_site else notice)("app-bucket-published", domain.host, text, remedy)

@@ -2,9 +2,13 @@
 
 Uploads leave a part of the disk free, but another program can fill that too. So the store also holds a
 preallocated file, which becomes a segment when a control record or a deletion finds no free blocks.
+
+The store also holds spare inodes as empty files. If another program has used up all inodes, these let a web
+server restart and delete pages.
 """
 
 import logging
+import os
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
@@ -14,7 +18,6 @@ from dws.protocol.limits import MIB
 from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX
 from dws.runtime.files.store_directory import allocate, free_disk_bytes
 from dws.stores.interface import Blob
-from dws.stores.pages.inodes import hold_spare_inodes, release_spare_inodes
 from dws.stores.pages.segments import Segments
 
 _log = logging.getLogger("dws.store")
@@ -24,6 +27,9 @@ RESERVE_BYTES: Final = 16 * MIB
 _FILE_BYTES: Final = 4 * MIB
 #: With this much space for ordinary pages, the account starts again.
 _STEP_BYTES: Final = MIB
+
+_SPARE_NAME: Final = "spare-inodes"
+_SPARE_COUNT: Final = 8
 
 
 class ControlReserve:
@@ -76,3 +82,28 @@ class ControlReserve:
         allocate(partial, _FILE_BYTES)
         partial.replace(self._path)
         self._segments.is_on_reserve = False
+
+
+def inodes_of(disk: os.statvfs_result) -> tuple[int, int]:
+    """Return the numbers of all inodes and of free ones. Both are 0 if there is no limit, as on btrfs."""
+    return (disk.f_files, disk.f_favail) if 0 <= disk.f_favail <= disk.f_files else (0, 0)
+
+
+def lacks_inodes(disk: os.statvfs_result, needed: int) -> bool:
+    total, free = inodes_of(disk)
+    return total > 0 and free < needed
+
+
+def hold_spare_inodes(store: Path) -> None:
+    (store / _SPARE_NAME).mkdir(exist_ok=True)
+    for number in range(_SPARE_COUNT):
+        (store / _SPARE_NAME / str(number)).touch()
+
+
+def release_spare_inodes(store: Path) -> bool:
+    """Give the spare inodes back if the file system is short of them. Return True if it is."""
+    is_short = lacks_inodes(os.statvfs(store), _SPARE_COUNT)
+    if is_short:
+        for number in range(_SPARE_COUNT):
+            (store / _SPARE_NAME / str(number)).unlink(missing_ok=True)
+    return is_short

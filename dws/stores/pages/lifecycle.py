@@ -36,7 +36,7 @@ from dws.runtime.files.store_directory import (
     sync_directory,
 )
 from dws.stores.pages.consistency_check import CheckResult
-from dws.stores.pages.inodes import release_spare_inodes
+from dws.stores.pages.control_reserve import release_spare_inodes
 from dws.stores.pages.page_files import FILE_NAME
 from dws.stores.pages.rebuild import DAMAGED_INDEX, rebuild_index
 from dws.stores.pages.segments import sizes_in

@@ -62,9 +62,8 @@ from dws.stores.interface import (
     WriteStaged,
 )
 from dws.stores.pages.compaction import Compactor
-from dws.stores.pages.control_reserve import ControlReserve
+from dws.stores.pages.control_reserve import ControlReserve, inodes_of, lacks_inodes
 from dws.stores.pages.erasing import Eraser
-from dws.stores.pages.inodes import inodes_of, lacks_inodes
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import Edits, IndexCounters, IndexView, LiveBytes
 from dws.stores.pages.page_layout import FileSlice

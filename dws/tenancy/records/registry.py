@@ -1,4 +1,9 @@
-"""Operations on a record of any kind. Each one looks up the kind's declaration."""
+"""Operations on a record of any kind. Each one looks up the kind's declaration.
+
+The records of revoked keys, removed domains and removed certificates keep older copies out. The cluster
+forgets the oldest of them once there are too many. Whatever has the oldest remaining one, such as a backup,
+is newer than all the forgotten removals.
+"""
 
 from collections.abc import Iterable
 from typing import Final, TypeAlias
@@ -17,6 +22,8 @@ Setting: TypeAlias = Struct
 #: A record of a newer release is backed up and restored with the defaults. It may affect visitors.
 _UNKNOWN: Final = RecordKind[Struct](prefix=CONFIG_PREFIX, effect=Effect.PUBLISHES)
 _NO_RECORD: Final = RecordKind[Struct](prefix="/", effect=Effect.NONE)
+
+REMOVALS_KEPT: Final = 10_000
 
 
 def record_kind(page: str) -> AnyKind:
@@ -117,3 +124,15 @@ def check_bucket_unused(bucket: str, settings: Iterable[Setting], withheld: Iter
 def checksum_of(page: str, version: int) -> int:
     """Return one page's share of the configuration's checksum, which is the XOR of all shares."""
     return record_hash(page_key(page), version)
+
+
+def may_predate_forgotten(saved: Iterable[Record], current: Iterable[Record]) -> bool:
+    """Return True if a `saved` record that the cluster lacks may have been removed and then forgotten."""
+    removals = _removals(current)
+    # The number can fall below the limit again, when names are reused.
+    return len(removals) >= REMOVALS_KEPT // 2 and min(removals) not in _removals(saved)
+
+
+def _removals(records: Iterable[Record]) -> set[tuple[float, str]]:
+    settings = ((setting_of(record), record.name) for record in records)
+    return {(at, name) for it, name in settings if (at := removal_time(it)) and not protects_pages(name)}

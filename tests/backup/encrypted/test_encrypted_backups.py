@@ -9,7 +9,7 @@ import zstandard
 
 from dws.backup.base.buffers import own_buffers
 from dws.backup.base.retention import Retention
-from dws.backup.encrypted import lists, packer, previous, reader
+from dws.backup.encrypted import lists, packer, reader
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.opening import reading, writing
 from dws.backup.stores.interface import DefaultRetention, StoreError
@@ -39,7 +39,7 @@ def small_objects(monkeypatch):
     monkeypatch.setattr(packer, "own_buffers", lambda: own_buffers()._replace(pack_bytes=2500))
     monkeypatch.setattr(lists, "_LIST_BYTES", 2000)
     monkeypatch.setattr(lists, "_REUSED_MIN_LINES", 2)
-    monkeypatch.setattr(previous, "_SEGMENT_LINES", 3)
+    monkeypatch.setattr(lists, "_SEGMENT_LINES", 3)
 
 
 def some_pages(seed):

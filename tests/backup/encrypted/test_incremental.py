@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from dws.backup import baseline
 from dws.backup.archive import writable
-from dws.backup.encrypted import lists, previous
+from dws.backup.encrypted import lists
 from dws.backup.encrypted.opening import reading, writing
 from dws.errors import IntegrityError
 from dws.primitives.grouping import grouped
@@ -19,7 +19,7 @@ BATCH = 20
 
 @pytest.fixture(autouse=True)
 def small_window(monkeypatch):
-    monkeypatch.setattr(previous, "_SEGMENT_LINES", BATCH)
+    monkeypatch.setattr(lists, "_SEGMENT_LINES", BATCH)
 
 
 def numbered(count):
@@ -57,7 +57,7 @@ def test_unchanged_pages_need_no_query_even_after_a_part_that_is_out_of_order():
 
 @pytest.mark.parametrize("hashed", [hash, len], ids=["distinct hashes", "colliding hashes"])
 def test_shuffled_renamed_and_copied_pages_are_stored_and_counted_once(monkeypatch, seed, hashed):
-    monkeypatch.setattr(previous, "hash", hashed, raising=False)
+    monkeypatch.setattr(lists, "hash", hashed, raising=False)
     random, store, pages = Random(seed), MemoryStore(), numbered(100)
     back_up(store, pages)
     for day in range(3):

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.event_footprints import footprint_of
-from dws.balancer.replication.version_claims import CLAIMS_MAX, LIFETIME_MIN_S
+from dws.balancer.replication.garbage import CLAIMS_MAX, LIFETIME_MIN_S
 from dws.catalog.layout import STRAYS
 from dws.protocol.messages import ClaimVersions, Error, Locate, Pong
 from dws.protocol.releases import state_name

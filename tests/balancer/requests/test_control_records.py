@@ -10,7 +10,7 @@ from dws.errors import Full, OverBound, TooFewServers, TryAgain
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import Drain, Error, PutPage, Record, Status
 from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate, Setting, SitePassword, page_of
-from dws.tenancy.removals import may_predate_forgotten
+from dws.tenancy.records.registry import may_predate_forgotten
 from tests.balancer.desk import HASTY, Desk, page, record
 from tests.tenancy.test_config import stored
 
@@ -183,7 +183,7 @@ def test_oldest_removal_is_forgotten_once_no_server_has_the_key(monkeypatch: pyt
 def test_backup_without_the_oldest_removal_may_hold_forgotten_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     current = [stored(Domain(f"d{at}", removed_at=at)) for at in (2, 3)]
     assert not may_predate_forgotten([stored(KEY)], current)
-    monkeypatch.setattr("dws.tenancy.removals.REMOVALS_KEPT", 2)
+    monkeypatch.setattr("dws.tenancy.records.registry.REMOVALS_KEPT", 2)
     assert may_predate_forgotten([stored(KEY)], current)
     assert not may_predate_forgotten([stored(KEY), current[0]], current)
 

@@ -15,7 +15,7 @@ import pytest
 
 from dws.backup.archive import Archive
 from dws.backup.hiding import hide, reveal
-from dws.backup.locked_versions import listed_versions
+from dws.backup.listing import listed_versions
 from dws.backup.restore_plan import HIDING_USER
 from dws.errors import Refused, TimedOut
 from dws.protocol.limits import MIB

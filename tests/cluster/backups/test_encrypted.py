@@ -8,7 +8,7 @@ import pytest
 
 from dws import Client
 from dws.auth.keys import ClusterKeys
-from dws.backup import reading
+from dws.backup import saver
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.key_record import install_key, load_write_key
 from dws.backup.targets import open_reader
@@ -138,7 +138,7 @@ def test_nothing_is_pruned_after_a_mass_deletion(dws, client):
 
 def test_a_page_that_is_replaced_during_its_download_is_saved_in_its_new_version(dws, client, monkeypatch):
     client.put({"/large": bytes(300_000)})
-    download = reading.download
+    download = saver._download_version
 
     def fail_once(source, record, on_progress, target):
         if record.name == "/large" and client.get("/large") != b"new":
@@ -147,7 +147,7 @@ def test_a_page_that_is_replaced_during_its_download_is_saved_in_its_new_version
             raise Unavailable("replaced")
         return download(source, record, on_progress, target)
 
-    monkeypatch.setattr(reading, "download", fail_once)
+    monkeypatch.setattr(saver, "_download_version", fail_once)
     key = dws("backup-key").stdout
     assert "different moments" in dws("backup saved --encrypt", 5).stderr
     wipe(client)

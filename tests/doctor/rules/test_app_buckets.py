@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.doctor.rules.app_buckets import app_bucket_findings, published_files, writable_folders
+from dws.doctor.rules.tenancy import app_bucket_findings, published_files, writable_folders
 from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.doctor.rules.refusals import refused_key_findings
+from dws.doctor.rules.tenancy import refused_key_findings
 from dws.logs.entries import RequestEntry
 
 NOW = 1_800_000_000.0

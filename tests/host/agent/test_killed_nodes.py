@@ -7,8 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from dws.cli import exits
-from dws.doctor.alerts.messages import Alert
-from dws.doctor.alerts.state import AlertState
+from dws.doctor.alerts.messages import Alert, AlertState
 from dws.doctor.alerts.watching import host_watcher
 from dws.errors import Unreachable
 from dws.host.agent.agent import MemoryMonitor

@@ -306,7 +306,7 @@ def test_only_the_connect_timeout_is_divided_among_members(
         raise Unavailable("dead", was_sent=False)
 
     monkeypatch.setattr("dws.stores.etcd.connection.MemberLink.call", post)
-    monkeypatch.setattr("dws.stores.etcd.failover.time.monotonic", lambda: 100.0)
+    monkeypatch.setattr("dws.stores.etcd.store.time.monotonic", lambda: 100.0)
     with pytest.raises(Unreachable):
         etcd("a.invalid:1", "b.invalid:1", "c.invalid:1").transact(WRITE, 6.0)
     assert given == [(2.0, 6.0), (3.0, 6.0), (6.0, 6.0)]
@@ -341,7 +341,7 @@ def test_busy_member_is_preferred_to_one_that_was_just_unreachable(
         raise Unavailable("failed", was_sent=link.address.host == "b.invalid")
 
     monkeypatch.setattr("dws.stores.etcd.connection.MemberLink.call", call)
-    monkeypatch.setattr("dws.stores.etcd.failover.time.monotonic", lambda: clock[0])
+    monkeypatch.setattr("dws.stores.etcd.store.time.monotonic", lambda: clock[0])
     store = etcd("a.invalid:1", "b.invalid:1")
     with pytest.raises(Unreachable):
         store.transact(WRITE, PATIENT_S)
@@ -381,9 +381,9 @@ def test_timeout_error_lists_the_failure_of_each_member(etcd: MakeEtcd) -> None:
 def test_client_returns_to_the_local_member_after_its_recovery(
     member: MakeMember, etcd: MakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dws.stores.etcd.failover._is_local", lambda host: host == "127.0.0.1")
-    monkeypatch.setattr("dws.stores.etcd.failover._LOCAL_RETRY_S", 0.0)
-    monkeypatch.setattr("dws.stores.etcd.failover._LOCAL_PROBE_S", PATIENT_S)
+    monkeypatch.setattr("dws.stores.etcd.store._is_local", lambda host: host == "127.0.0.1")
+    monkeypatch.setattr("dws.stores.etcd.store._LOCAL_RETRY_S", 0.0)
+    monkeypatch.setattr("dws.stores.etcd.store._LOCAL_PROBE_S", PATIENT_S)
     here, other = member((503, told("etcdserver: no leader", 14))), member()
     store = etcd(other.address.replace("127.0.0.1", "localhost"), here)
     store.transact(READ, PATIENT_S)

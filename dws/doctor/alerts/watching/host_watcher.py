@@ -14,10 +14,9 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.control import read_state
+from dws.doctor.alerts.messages import AlertState
 from dws.doctor.alerts.receivers import receivers_of
-from dws.doctor.alerts.state import AlertState
-from dws.doctor.alerts.watching.channel import Channel
-from dws.doctor.alerts.watching.watcher import POLL_S, Watcher
+from dws.doctor.alerts.watching.watcher import POLL_S, Channel, Watcher
 from dws.doctor.rules.findings import Finding
 from dws.doctor.rules.hosts import no_leader_finding, process_findings
 from dws.errors import DwsError, Refused

@@ -11,10 +11,9 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.doctor.alerts.messages import Message, Outcome
-from dws.doctor.alerts.state import AlertState, Delivery
+from dws.doctor.alerts.messages import AlertState, Delivery, Message, Outcome
 from dws.doctor.alerts.watching.tracker import Situation
-from dws.doctor.rules.repairs import REPAIRED
+from dws.doctor.rules.hosts import REPAIRED
 from dws.tenancy.records.alerts import Receiver
 
 REMINDER_S: Final = 86_400.0

@@ -4,8 +4,8 @@ import socket
 import time
 
 from dws.auth.keyring import keyring_of
+from dws.doctor.alerts.messages import AlertState
 from dws.doctor.alerts.receivers import receivers_of
-from dws.doctor.alerts.state import AlertState
 from dws.doctor.alerts.watching.watcher import POLL_S, Watcher
 from dws.host.agent.output import FailureLog
 from dws.nodes.watcher_launcher import WatcherSettings

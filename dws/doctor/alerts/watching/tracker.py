@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from dws.doctor.alerts.messages import Alert, AlertKey
 from dws.doctor.rules.findings import Finding, is_unchecked
-from dws.doctor.rules.repairs import LOSS, REPAIRED
+from dws.doctor.rules.hosts import LOSS, REPAIRED
 
 LASTING_S: Final = 60.0
 #: The code of the finding that stands for a run of doctor without any result.

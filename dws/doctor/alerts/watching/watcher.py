@@ -14,12 +14,13 @@ from typing import Final
 import msgspec
 
 from dws.auth.keys import ClusterKeys
-from dws.doctor.alerts.control import read_state, remove_duplicates
-from dws.doctor.alerts.state import AlertState
-from dws.doctor.alerts.watching.channel import Channel
-from dws.doctor.alerts.watching.tracker import CHECK_FAILED
+from dws.doctor.alerts.control import read_state, remove_duplicates, url_of
+from dws.doctor.alerts.courier import Courier
+from dws.doctor.alerts.messages import AlertState, Message, Outcome
+from dws.doctor.alerts.watching.notifier import Notifier
+from dws.doctor.alerts.watching.tracker import CHECK_FAILED, LASTING_S, Tracker
 from dws.doctor.rules.findings import problem
-from dws.errors import DwsError
+from dws.errors import DwsError, IntegrityError
 from dws.host.agent.output import FailureLog
 from dws.protocol.messages import ABSENT, ALIVE
 from dws.protocol.names import ALERT_STATE_PAGE
@@ -36,6 +37,41 @@ _STORE_TIMEOUT_S: Final = 5.0
 _STORE_RETRY_S: Final = 20.0
 #: After a failover, the web servers that hold the state need a moment to register.
 _LOAD_WAIT_S: Final = 30.0
+
+
+class Channel:
+    """Continues from a stored state. Give findings to `tracker`, and call `deliver` every few seconds."""
+
+    def __init__(self, state: AlertState, keys: ClusterKeys | None, lasting_s: float = LASTING_S) -> None:
+        self.tracker = Tracker(state.alerts, lasting_s)
+        self.notifier = Notifier(state)
+        self._keys = keys
+        self._courier = Courier()
+
+    def deliver(self, receivers: Sequence[Receiver], cluster_name: str, host_name: str) -> None:
+        """Collect the outcomes of earlier messages, and start sending those that are due, without waiting."""
+        for receiver_id, outcome in self._courier.poll().items():
+            self._finish(receiver_id, outcome)
+        template = Message("test", cluster_name, host_name, time.time())
+        due = self.notifier.due(receivers, self.tracker.situation, template, time.monotonic())
+        parcels = {}
+        for receiver in (it for it in receivers if it.id in due):
+            if not receiver.is_heartbeat:
+                _log.info("sending a %s message to the receiver %s", due[receiver.id].event, receiver.id)
+            try:
+                parcels[receiver.id] = url_of(receiver, self._keys), due[receiver.id]
+            except IntegrityError as error:
+                self._finish(receiver.id, Outcome(str(error)))
+        if parcels:
+            self._courier.send(parcels)
+
+    def close(self) -> None:
+        self._courier.close()
+
+    def _finish(self, receiver_id: str, outcome: Outcome) -> None:
+        if outcome.error:
+            _log.warning("cannot deliver to the receiver %s: %s", receiver_id, outcome.error)
+        self.notifier.finished(receiver_id, outcome, time.monotonic())
 
 
 class Watcher:

@@ -6,8 +6,7 @@ from random import Random
 import msgspec
 import pytest
 
-from dws.doctor.alerts.messages import Alert, Message, Outcome
-from dws.doctor.alerts.state import AlertState, decode_state
+from dws.doctor.alerts.messages import Alert, AlertState, Message, Outcome, decode_state
 from dws.doctor.alerts.watching.notifier import REMINDER_S, Notifier
 from dws.doctor.alerts.watching.tracker import Situation
 from dws.tenancy.records.alerts import Receiver
