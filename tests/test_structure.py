@@ -40,7 +40,6 @@ IO_PACKAGES = (
 #: The modules and subpackages that must be pure nevertheless. The first entry stands only for its `__init__`.
 PURE_IN_IO_PACKAGES = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.web.certificates.issuance",
-    "dws.web.certificates.renewal",
     "dws.host.roster", "dws.host.report", "dws.host.overview.listing",
     "dws.bulk.removal.plan", "dws.bulk.moves.rules",
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",

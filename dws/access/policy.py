@@ -1,21 +1,30 @@
 """The access policy. A front end turns a credential into a Principal, and a Denial into its own error format.
 
+The policy also decides which part of the request log a reader may see. A change that removes content later or
+elsewhere, such as a lifecycle rule, needs the right to delete.
+
 The tables in docs/operations/security.md are generated from `decide`.
 """
 
+from collections.abc import Collection
 from enum import Enum, auto
 from math import inf
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from dws.access.basic_auth import PASSWORD_FILES
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import Visibility, is_listable, is_public_marker, stored_visibility, visibility
+from dws.logs.query import Folder
 from dws.protocol.names import RESERVED_PREFIX, is_below
 from dws.protocol.releases import DEPLOY, Release
 from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
+from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import folder_of
-from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.lifecycle import covers_name
+from dws.tenancy.records import ROOT, SUSPENDED, Bucket, LifecycleRule
 from dws.tenancy.records.restrictions import BASIC_RIGHTS, Right
 
 _READS: Final = (Action.READ, Action.LIST)
@@ -293,3 +302,74 @@ def _only_admin(action: Action, name: str, detail: str) -> Denial:
 def _only_named_key(action: Action, name: str, command: str = "bucket") -> Denial:
     text = f"only a named access key or `dws {command}` can {action.value} {name}"
     return Denial(Reason.NOT_NAMED_KEY, text)
+
+
+def decide_settings(principal: Principal, bucket: Bucket, change: HistoryChange) -> Denial | None:
+    """Return why a sender who may configure a bucket may not make this change. Stored rules may stay."""
+    folder, stored = f"/{bucket.name}/", set(map(_without_labels, bucket.lifecycle))
+    if change.versioning == SUSPENDED and (denial := _as_delete(principal, folder, "suspending versioning")):
+        return denial
+    for rule in change.lifecycle or ():
+        if rule.is_enabled and rule.expires_anything and _without_labels(rule) not in stored:
+            if denial := _as_delete(principal, folder + rule.prefix, "a lifecycle rule that expires objects"):
+                return denial
+    return None
+
+
+def decide_tags(
+    principal: Principal, bucket: Bucket, name: str, old: Collection[tuple[str, str]],
+    new: Collection[tuple[str, str]],
+) -> Denial | None:  # fmt: skip
+    """Return why a sender may not give a stored object the tags that a lifecycle rule selects."""
+    for rule in bucket.lifecycle:
+        if covers_name(rule, name) and set(rule.tags).issubset(new) and not set(rule.tags).issubset(old):
+            return _as_delete(principal, name, "a tag that a lifecycle rule selects")
+    return None
+
+
+def _as_delete(principal: Principal, name: str, cause: str) -> Denial | None:
+    denial = decide_right(principal, Right.DELETE, name)
+    return denial and denial._replace(text=f"{cause} can remove content, and {denial.text}")
+
+
+def _without_labels(rule: LifecycleRule) -> LifecycleRule:
+    """Return a rule without the parts that can change when an S3 client reads it and sends it back."""
+    return replace(rule, id="", has_legacy_prefix=False)
+
+
+def readable_folders(principal: Principal, config: ClusterConfig) -> tuple[Folder, ...] | None:
+    """Return the folders whose requests the reader may see, or None for the whole log.
+
+    The log shows visitors' addresses and the names of files. So only those who manage a folder see its
+    requests, and the key of an application or an upload form sees none.
+    """
+    if principal.is_admin:
+        return None
+
+    def created_at(prefix: str) -> float:
+        return config.buckets.get(top_folder(prefix), DEFAULTS).created_at
+
+    return tuple(
+        Folder(prefix, created_at(prefix), has_s3=action is Action.CONFIGURE)
+        for action in (Action.CONFIGURE, Action.DEPLOY)
+        for prefix in principal.folders(action)
+        if not (decide(principal, action, prefix, config) or decide_right(principal, Right.LIST, prefix))
+    )
+
+
+def visible_key_names(names: Collection[str], folders: Collection[Folder], config: ClusterConfig) -> set[str]:
+    """Return those of `names` whose access key has a grant in or above one of a reader's folders.
+
+    Any other key belongs to another customer, even if it has sent a request to such a folder.
+    """
+
+    def has_grant(sender: Principal) -> bool:
+        return any(
+            (granted.startswith(folder.prefix) or folder.prefix.startswith(granted))
+            and not has_ended(sender, granted, config)
+            for granted in sender.folders(Action.READ, Action.DEPLOY)
+            for folder in folders
+        )
+
+    keys = (it for it in config.keys.values() if it.name in names)
+    return {it.name for it in keys if has_grant(Principal.of_key(FrontEnd.HTTP, it))}

@@ -16,8 +16,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextvars import Context
 from typing import Any, Final
 
-from dws.apps.asgi_http import HttpCall, Message
-from dws.apps.asgi_websocket import WebSocketCall
+from dws.apps.asgi_calls import HttpCall, Message, WebSocketCall
 from dws.apps.exchange import AppExchange
 from dws.errors import ConfigError
 from dws.protocol.addresses import split_netloc

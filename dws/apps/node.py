@@ -30,8 +30,7 @@ import zmq
 from msgspec import Struct
 
 from dws import __version__
-from dws.apps.exchange import ROOM_BYTES, AppExchange
-from dws.apps.overflow import Overflow, temporary_space
+from dws.apps.exchange import ROOM_BYTES, AppExchange, Overflow, temporary_space
 from dws.apps.running import STREAM_THREADS_MAX, Executor, Threads
 from dws.auth.keyring import NODES
 from dws.auth.socket_security import SocketSecurity

@@ -3,7 +3,7 @@
 from typing import Final
 
 from dws.apps.asgi import Asgi
-from dws.apps.asgi_http import HttpCall, Message, Receive, Send
+from dws.apps.asgi_calls import HttpCall, Message, Receive, Send
 from dws.apps.exchange import AppExchange, ClientDisconnected
 from dws.apps.reply import UpstreamFailed, checked_headers
 from dws.protocol.messages import DOWN

@@ -7,8 +7,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
-from dws.access.addresses import UNKNOWN_ADDRESS, Address, Networks
-from dws.access.rate_limits import Rate
+from dws.access.visitors import UNKNOWN_ADDRESS, Address, Networks, Rate
 from dws.tenancy.upstreams import Upstream, parse_upstream
 
 _URL: Final = re.compile(r"[!-~]+")

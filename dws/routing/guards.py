@@ -6,12 +6,11 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.addresses import Networks
 from dws.access.basic_auth import AuthFiles, AuthRule, file_rule_for, url_paths_of
 from dws.access.password_settings import Password, combined, passwords_for, setting_among, setting_for
 from dws.access.path_patterns import Pattern
-from dws.access.rate_limits import parse_rate
 from dws.access.visibility import is_closed, visibility
+from dws.access.visitors import Networks, parse_rate
 from dws.routing.admission import AddressList, Login, RateLimit, parse_login
 from dws.routing.rules import CompiledRule
 from dws.routing.table import RouteTable

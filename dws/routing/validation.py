@@ -9,10 +9,9 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
-from dws.access.addresses import Networks
 from dws.access.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_wildcards
-from dws.access.rate_limits import parse_rate
 from dws.access.site_rules import REDIRECTS, SERVER_HEADERS, forced_redirect, path_pattern
+from dws.access.visitors import Networks, parse_rate
 from dws.errors import BadRequest
 from dws.primitives.units import parse_duration, parse_size
 from dws.routing.admission import parse_login

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dws.access.addresses import UNKNOWN_ADDRESS, Networks, address_of
+from dws.access.visitors import UNKNOWN_ADDRESS, Networks, address_of
 from dws.web.server.request_fields import checked_fields
 from dws.web.server.trusted_proxies import TrustedProxies
 

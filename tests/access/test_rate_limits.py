@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dws.access.rate_limits import Rate, RateLimiter, parse_rate
+from dws.access.visitors import Rate, RateLimiter, parse_rate
 
 TWO = parse_rate("2/min")
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from dws.apps.overflow import Overflow, OverflowSpace
+from dws.apps.exchange import Overflow, OverflowSpace
 
 
 def test_overflow_keeps_the_order_and_returns_its_space(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from websockets.frames import Close, Frame, Opcode
 
-from dws.apps.asgi_websocket import MESSAGE_MAX_BYTES, PING_S, WebSocket, WebSocketCall
+from dws.apps.asgi_calls import MESSAGE_MAX_BYTES, PING_S, WebSocket, WebSocketCall
 from dws.apps.exchange import ROOM_BYTES
 from tests.apps.exchanges import Visitor, request
 

@@ -17,8 +17,14 @@ from dws.tenancy.orders import CLAIM_S, Order
 from dws.tenancy.preview_budget import NAMES_PER_WEEK, WEEK_S, PreviewBudget
 from dws.tenancy.records import HostCertificate
 from dws.web.base.auth import timestamps
-from dws.web.certificates.issuance import Applicant, Issuance, OrderFailed, needs_order
-from dws.web.certificates.renewal import REVIEW_RETRY_S, ReviewSchedule
+from dws.web.certificates.issuance import (
+    REVIEW_RETRY_S,
+    Applicant,
+    Issuance,
+    OrderFailed,
+    ReviewSchedule,
+    needs_order,
+)
 from dws.web.server import server
 from dws.webserver.traffic_history import TrafficHistory
 

@@ -117,7 +117,7 @@ def test_deployed_site_is_served_over_https(tmp_path: Path) -> None:
         assert secure_visit(("127.0.0.1", urlsplit(cluster.gateway).port), "shop.test", chain).body == TEXT
 
 
-@pytest.mark.parametrize("module", ["dws.apps.asgi_websocket", "dws.stores.etcd", "watchfiles"])
+@pytest.mark.parametrize("module", ["dws.apps.asgi_calls", "dws.stores.etcd", "watchfiles"])
 def test_optional_parts_can_be_imported(module: str) -> None:
     assert import_module(module).__name__ == module
 

@@ -8,7 +8,7 @@ import pytest
 import dws
 from dws.auth.tls_pair import _handshake
 from dws.runtime.tls_client import client_context
-from dws.web.certificates.authority import _TlsAdapter
+from dws.web.certificates.authority_worker import _TlsAdapter
 from tests.web.certificates.issuing import Issued
 
 

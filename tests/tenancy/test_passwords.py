@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from dws.access.addresses import address_of
 from dws.access.basic_auth import AuthRule, _digest
 from dws.access.password_settings import setting_for
+from dws.access.visitors import address_of
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import RestoreJob
 from dws.errors import BadName, BadRequest

@@ -2,7 +2,7 @@
 
 A `Process` opens the ports, and serves them itself or passes them to workers. Each serving process connects
 to the cluster once, and builds a `FrontEndApp` from that link. A front end only answers requests.
-A process with `bulk_rules` hands some connections to a child, its bulk worker (dws/web/server/handover.py).
+A process with `bulk_rules` hands some connections to a child, its bulk worker (dws/web/server/workers.py).
 
 Health checks and metrics never load an API, so a monitored gateway that serves only sites stays small.
 """
@@ -36,8 +36,7 @@ from dws.runtime.listener_store import deposit, inheriting
 from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import ChildProcess
 from dws.runtime.scheduling import give_way
-from dws.web.base.auth.csrf import HostGuard
-from dws.web.base.auth.permission import has_access_key, send_error
+from dws.web.base.auth.permission import HostGuard, has_access_key, send_error
 from dws.web.base.content.builtin_pages import RETRY_AFTER
 from dws.web.base.health import Heartbeat, answer_health_check
 from dws.web.base.link import ClusterLink
@@ -50,10 +49,9 @@ from dws.web.certificates.plain_http import RedirectApplication
 from dws.web.server.access_log import AccessLog, access_log_of
 from dws.web.server.certificates import certificate_of, url_of
 from dws.web.server.exchange import Exchange, RequestLog
-from dws.web.server.handover import BulkRule, BulkWorker, ChannelListener
 from dws.web.server.headers import NO_STORE, NOSNIFF, READS, HttpError
 from dws.web.server.server import ExtraPort, listeners_for, run_loop, serve_http
-from dws.web.server.workers import Worker, run_workers
+from dws.web.server.workers import BulkRule, BulkWorker, ChannelListener, Worker, run_workers
 
 #: How long uploads may go on in a process without a successor. A supervisor kills it after 10 s.
 _UPLOAD_GRACE_S: Final = 7.0

@@ -18,8 +18,7 @@ from dws.errors import Unavailable
 from dws.protocol.limits import MIB
 from dws.runtime.child_command import child_command
 from dws.runtime.processes import ChildProcess
-from dws.web.certificates.issuance import OrderFailed, Progress, Step
-from dws.web.certificates.renewal import RenewalHint
+from dws.web.certificates.issuance import OrderFailed, Progress, RenewalHint, Step
 from dws.web.certificates.settings import HttpsSettings
 
 #: The child outlives its last session by this long, so that a series of orders or reviews starts it once.

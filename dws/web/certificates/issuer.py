@@ -1,4 +1,4 @@
-"""The I/O layer of issuance.py and renewal.py: it carries out orders, and reviews when to renew.
+"""The I/O layer of issuance.py: it carries out orders, and reviews when to renew.
 
 The TXT record of a DNS-01 challenge is noted in a page before it is published. Any gateway can therefore
 remove it, even if the one that published it was killed.
@@ -51,15 +51,17 @@ from dws.web.certificates.issuance import (
     Issuance,
     OrderFailed,
     Progress,
+    RenewalHint,
     ReplaceAccount,
+    ReviewSchedule,
     Save,
     Stage,
     Step,
     needs_order,
     needs_record,
+    reviewed,
 )
 from dws.web.certificates.previews import PreviewCertificates
-from dws.web.certificates.renewal import RenewalHint, ReviewSchedule, reviewed
 from dws.web.certificates.settings import HttpsSettings
 from dws.web.certificates.store import CertificateStore
 from patterns.zeromq.curve import KeyPair

@@ -30,13 +30,19 @@ from dws.web.console.api import (
     links,
     passwords,
     proxies,
-    removals,
     sites,
 )
 from dws.web.console.api.call import Call, Document, Services
 from dws.web.console.requests.caller import owner_of
-from dws.web.console.requests.parameters import Parameters, body_of, query_of
-from dws.web.console.requests.responses import INERT, ISOLATED, send_error, send_json
+from dws.web.console.requests.messages import (
+    INERT,
+    ISOLATED,
+    Parameters,
+    body_of,
+    query_of,
+    send_error,
+    send_json,
+)
 from dws.web.console.requests.seen import Seen
 from dws.web.console.services.links import LINKS
 from dws.web.console.settings import ConsoleSettings
@@ -88,9 +94,9 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
         "GET": buckets.list_buckets,
         "POST": buckets.create_bucket,
         "PATCH": buckets.set_bucket,
-        "DELETE": removals.remove_bucket,
+        "DELETE": buckets.remove_bucket,
     },
-    "/api/bucket-removal": {"GET": removals.preview_bucket},
+    "/api/bucket-removal": {"GET": buckets.preview_bucket},
     "/api/folder": {"GET": files.list_folder, "DELETE": files.remove_folder},
     "/api/folder-size": {"GET": files.folder_size},
     f"{files.FILES}/": {"GET": files.describe_file, "PUT": files.write_file, "DELETE": files.write_file},
@@ -106,9 +112,9 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/site": {
         "GET": sites.describe_site,
         "PATCH": sites.activate_release,
-        "DELETE": removals.remove_site,
+        "DELETE": buckets.remove_site,
     },
-    "/api/site-removal": {"GET": removals.preview_site},
+    "/api/site-removal": {"GET": buckets.preview_site},
     "/api/site-grace": {"DELETE": sites.withdraw_files},
     "/api/site-changes": {"GET": sites.list_changes},
     "/api/site-traffic": {"GET": sites.traffic},

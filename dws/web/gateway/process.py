@@ -28,8 +28,8 @@ from dws.web.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.web.s3.process import S3FrontEnd
 from dws.web.server.certificates import url_of
 from dws.web.server.exchange import Exchange
-from dws.web.server.handover import BulkRule, Opening
 from dws.web.server.server import listen
+from dws.web.server.workers import BulkRule, Opening
 from dws.web.sites.gateway import DASHBOARD_PORT, Gateway
 from patterns.address import Address
 

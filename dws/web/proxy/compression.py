@@ -14,7 +14,7 @@ from dws.protocol.app_streams import is_event_stream
 from dws.protocol.limits import KIB
 from dws.web.base.content.conditional import add_vary
 from dws.web.base.content.encodings import accepted_encodings, is_compressible
-from dws.web.base.transfers.fair_threads import in_thread
+from dws.web.base.transfers.resources import in_thread
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import WITHOUT_BODY, Headers
 

@@ -15,10 +15,9 @@ from typing import Final
 
 from blake3 import blake3
 
-from dws.access.addresses import Address
 from dws.access.basic_auth import NEEDS_PASSWORD, AuthRule, credentials_of
 from dws.access.password_settings import Password, Protection
-from dws.access.rate_limits import RateLimiter, parse_rate
+from dws.access.visitors import Address, RateLimiter, parse_rate
 from dws.errors import TryAgain
 from dws.primitives.cache import Cache
 from dws.routing.admission import AddressList, Login, RateLimit, admits
@@ -28,7 +27,7 @@ from dws.tenancy.config import PasswordSetting, top_folder
 from dws.tenancy.passwords import matches
 from dws.tenancy.records import SitePassword
 from dws.web.base.auth.permission import Permission, authorization
-from dws.web.base.transfers.fair_threads import FairThreads
+from dws.web.base.transfers.resources import FairThreads
 from dws.web.proxy.proxies import Proxies
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange

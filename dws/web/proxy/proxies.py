@@ -31,11 +31,10 @@ from dws.web.base.content.reasons import explain
 from dws.web.base.link import ClusterLink
 from dws.web.base.verdicts import Streak
 from dws.web.proxy.connection import Dialer, NotConnected, UpstreamConnection, UpstreamError
-from dws.web.proxy.header_rules import for_error_page
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.relay import Relay
 from dws.web.proxy.request_head import HeaderChanges, Request, changed_headers
-from dws.web.proxy.translate import AppRoute, forwarded_request
+from dws.web.proxy.translate import AppRoute, for_error_page, forwarded_request
 from dws.web.proxy.visitor import TIMEOUT_S, Answer, HttpVisitor, question_headers, withheld_headers
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import upgrade_of

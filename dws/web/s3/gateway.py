@@ -15,7 +15,7 @@ from dws.errors import DwsError
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule
-from dws.web.base.auth import csrf
+from dws.web.base.auth.permission import csrf_error
 from dws.web.base.content.builtin_pages import RETRY_AFTER
 from dws.web.base.content.reasons import explain, internal_reason, known_bucket, note_fault
 from dws.web.base.link import ClusterLink
@@ -135,7 +135,7 @@ class S3Gateway:
         """Raise S3Error for a write from another web site that neither a signature nor a CORS rule allows."""
         if self._authenticator.has_keys or cors.rule_for(rules, exchange.method, exchange.headers):
             return
-        if csrf.csrf_error(exchange.headers, self._own_hosts):
+        if csrf_error(exchange.headers, self._own_hosts):
             text = "cross-origin writes require a cluster with authentication keys (--keys), or a CORS rule"
             raise S3Error("AccessDenied", text)
 

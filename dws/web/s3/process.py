@@ -4,7 +4,7 @@ import logging
 from contextlib import ExitStack
 
 from dws.protocol.urls import HEALTH, METRICS
-from dws.web.base.auth.csrf import own_hosts
+from dws.web.base.auth.permission import own_hosts
 from dws.web.base.health import MINIO_HEALTH_PATHS
 from dws.web.base.link import ClusterLink
 from dws.web.base.metrics.request_counts import RequestCounts

@@ -21,7 +21,6 @@ from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations import (
     bucket_settings,
     buckets,
-    deletes,
     listing,
     locks,
     multipart,
@@ -132,9 +131,9 @@ OPERATIONS: Final = {
         "CopyObject", objects.copy_object, (), (*WRITE_CONDITIONS, *SOURCE_CONDITIONS)
     ),
     ("DELETE", "object", ""): Operation(
-        "DeleteObject", deletes.delete_object, (_VERSION,), DELETE_CONDITIONS
+        "DeleteObject", objects.delete_object, (_VERSION,), DELETE_CONDITIONS
     ),
-    ("POST", "bucket", "delete"): Operation("DeleteObjects", deletes.delete_objects, scope=_Scope.ANY_PART),
+    ("POST", "bucket", "delete"): Operation("DeleteObjects", objects.delete_objects, scope=_Scope.ANY_PART),
     ("GET", "bucket", "uploads"): Operation(
         "ListMultipartUploads", multipart.list_uploads,
         (*_LISTING, "max-uploads", "key-marker", "upload-id-marker"), scope=_Scope.LISTED_PREFIX,

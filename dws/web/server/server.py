@@ -30,8 +30,8 @@ from dws.web.server import nghttp2
 from dws.web.server.certificates import Certificate, ExpiryReminder
 from dws.web.server.connection import Connection, HttpService
 from dws.web.server.eager import run_eagerly
-from dws.web.server.handover import BulkWorker, Peer
 from dws.web.server.tls import ServerSession
+from dws.web.server.workers import BulkWorker, Peer
 from dws.web.server.writer import TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES
 from patterns.address import Address, plain_host
 from patterns.zeromq.resolver import bind_address

@@ -5,7 +5,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final
 
-from dws.access.addresses import Address, address_of
+from dws.access.visitors import Address, address_of
 from dws.web.server.request_fields import HeaderFields, KnownFields
 
 _CACHE_SIZE: Final = 512

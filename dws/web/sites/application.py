@@ -37,7 +37,7 @@ from dws.protocol.urls import (
 from dws.sdk.async_client import AsyncClient
 from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import is_dns_name
-from dws.web.base.auth.csrf import is_from_local_page
+from dws.web.base.auth.permission import is_from_local_page
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS
 from dws.web.base.content.reasons import refuse

@@ -17,7 +17,7 @@ from dws.protocol.limits import DELAY_MAX_S, DELAY_NOISE_S
 from dws.protocol.urls import DOCTOR, READY
 from dws.runtime.files.atomic_files import write_atomic
 from dws.stores.pages.page_reader import SharedPageReader
-from dws.web.base.auth.csrf import own_hosts
+from dws.web.base.auth.permission import own_hosts
 from dws.web.base.content.bodies import LocalStore
 from dws.web.base.health import send_health
 from dws.web.base.link import ClusterLink

@@ -40,8 +40,7 @@ from dws.protocol.urls import (
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ORDERS, orders_of
-from dws.web.base.auth.csrf import own_hosts
-from dws.web.base.auth.permission import Permission
+from dws.web.base.auth.permission import Permission, own_hosts
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.content.reasons import refuse
 from dws.web.base.host_catalog import HostCatalog

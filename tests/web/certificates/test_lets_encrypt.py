@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from dws.auth.private_authority import new_private_key
-from dws.web.certificates.authority import Authority
+from dws.web.certificates.authority_worker import Authority
 from dws.web.certificates.issuance import OrderFailed, Stage, Step
 from dws.web.certificates.settings import HttpsSettings
 from tests.support.acme_server import CHALLENGE

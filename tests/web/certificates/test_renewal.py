@@ -6,7 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from dws.tenancy.records import HostCertificate
-from dws.web.certificates.renewal import REVIEW_EVERY_S, REVIEW_RETRY_S, RenewalHint, ReviewSchedule, reviewed
+from dws.web.certificates.issuance import (
+    REVIEW_EVERY_S,
+    REVIEW_RETRY_S,
+    RenewalHint,
+    ReviewSchedule,
+    reviewed,
+)
 from dws.web.certificates.settings import LETS_ENCRYPT
 
 STAGING, PRIVATE = "https://acme-staging-v02.api.letsencrypt.org/directory", "https://ca.test"

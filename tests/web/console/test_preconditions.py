@@ -18,7 +18,7 @@ from dws.protocol.names import LOCKS
 from dws.protocol.releases import state_name
 from dws.sdk import password_calls
 from dws.tenancy.records import SitePassword, page_of
-from dws.web.console.api import removals
+from dws.web.console.api import buckets
 from dws.web.console.api.call import Call
 from dws.web.console.application import ROUTES, dispatch
 from dws.web.console.requests.caller import KEYLESS, Caller
@@ -369,7 +369,7 @@ def test_deletion_of_a_site_spares_a_release_that_follows_the_comparison(
         return await remove(self, names, **options)
 
     if step == "carry_out":
-        precede(monkeypatch, removals, step, change)
+        precede(monkeypatch, buckets, step, change)
     else:
         monkeypatch.setattr(GuardedClient, "remove", removing)
     with pytest.raises(HttpError, match=f"a release of {bucket} was stored in the meantime"):

@@ -11,7 +11,7 @@ from dws.protocol.public_names import public_names
 from dws.runtime.memory_budget import budget_for
 from dws.web.gateway.process import bulk_rules
 from dws.web.gateway.settings import CombinedSettings
-from dws.web.server.handover import Opening
+from dws.web.server.workers import Opening
 
 
 def settings(**given):

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.access.site_rules import Rules
-from dws.web.proxy.header_rules import header_rules
+from dws.web.proxy.translate import header_rules
 
 CACHE = "Cache-Control: max-age=60"
 

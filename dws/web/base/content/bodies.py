@@ -40,8 +40,7 @@ from dws.tenancy.history import folder_of
 from dws.web.base.content.conditional import is_utf8, with_charset
 from dws.web.base.content.encodings import DecodedHash, compress
 from dws.web.base.transfers.download import Download, HeldChunks, LocalCopy, LocalFiles
-from dws.web.base.transfers.fair_threads import FairThreads, in_thread
-from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
+from dws.web.base.transfers.resources import REQUEST_BYTES, FairThreads, Transfers, in_thread
 
 _log = logging.getLogger("dws.http.content")
 

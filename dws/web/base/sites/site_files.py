@@ -35,7 +35,7 @@ from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.history import folder_of
-from dws.web.base.transfers.fair_threads import in_thread
+from dws.web.base.transfers.resources import in_thread
 
 _log = logging.getLogger("dws.http.site")
 

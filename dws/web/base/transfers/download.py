@@ -37,8 +37,7 @@ from dws.stores.pages.page_files import page_path
 from dws.stores.pages.page_layout import range_of_fragment, slices_of
 from dws.stores.pages.page_tables import record_key
 from dws.tenancy.history import folder_of
-from dws.web.base.transfers.fair_threads import BUSY, WAIT_S
-from dws.web.base.transfers.resources import FAST_S, ScratchFile, Transfers
+from dws.web.base.transfers.resources import BUSY, FAST_S, WAIT_S, ScratchFile, Transfers
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers

@@ -11,8 +11,7 @@ from typing import Final, Protocol, TypeVar, TypeVarTuple
 from dws.errors import TryAgain
 from dws.primitives.minimum_rate import MinimumRate
 from dws.protocol.limits import CHUNK_BYTES, KIB
-from dws.web.base.transfers.fair_threads import in_thread
-from dws.web.base.transfers.resources import FAST_S, REQUEST_BYTES, ScratchFile, Transfers
+from dws.web.base.transfers.resources import FAST_S, REQUEST_BYTES, ScratchFile, Transfers, in_thread
 from dws.web.server.bodies import BodyReader, LentSocket
 from dws.web.server.budget import Claim
 from patterns.pieces import Chunk

@@ -6,7 +6,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from dws.access.key_changes import KeyChanges
-from dws.access.log_readers import readable_folders
+from dws.access.policy import readable_folders
 from dws.access.principal import Action
 from dws.errors import BadRequest
 from dws.protocol.limits import TIME_MAX
@@ -18,7 +18,7 @@ from dws.tenancy import audit
 from dws.tenancy.records import ROOT, view_of
 from dws.tenancy.validation import checked_key_name
 from dws.web.console.api.call import Call, Document
-from dws.web.console.requests.parameters import Named, Parameters
+from dws.web.console.requests.messages import Named, Parameters
 from dws.web.console.requests.seen import key_fact, shown
 
 _AUDIT_ENTRIES: Final = 200

@@ -17,9 +17,9 @@ from dws.web.base.auth.permission import Permission
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
 from dws.web.base.settings import ProcessSettings
-from dws.web.base.transfers.fair_threads import FairThreads
+from dws.web.base.transfers.resources import FairThreads
 from dws.web.console.requests.caller import Authenticator, Caller, owner_of
-from dws.web.console.requests.responses import send_error
+from dws.web.console.requests.messages import send_error
 from dws.web.console.requests.seen import Fact, GuardedClient, Seen, file_fact, history_fact
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources

@@ -28,7 +28,7 @@ from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.records import KEYS, AccessKey, view_of
 from dws.tenancy.records.views import selected
 from dws.web.console.api.call import Call, Document
-from dws.web.console.requests.parameters import Parameters
+from dws.web.console.requests.messages import Parameters
 from dws.web.console.requests.seen import Fact, key_fact, shown
 
 #: The routes that an open page requests again and again.

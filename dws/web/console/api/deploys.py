@@ -21,7 +21,7 @@ from dws.protocol.names import check_path
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import FRONT_PAGES, read_state, state_name
 from dws.sdk.inputs.file_scan import PlannedFile
-from dws.web.base.transfers.fair_threads import in_thread
+from dws.web.base.transfers.resources import in_thread
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.sites import (
     SiteChange,

@@ -24,8 +24,7 @@ from dws.web.console.api.buckets import folder_document, password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.deploys import spool
 from dws.web.console.api.sites import active_release, has_releases, is_deployed, public_url, why_unseen
-from dws.web.console.requests.parameters import Consenting, Parameters
-from dws.web.console.requests.responses import send_json
+from dws.web.console.requests.messages import Consenting, Parameters, send_json
 from dws.web.console.requests.seen import file_fact, history_fact, read_contents, shown
 from dws.web.console.services.file_sources import Entry, Order, Search, first_page, sorted_page
 from dws.web.console.services.spool import receive_files

@@ -30,7 +30,7 @@ from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Accepting, Folder, FolderChange, file_document
 from dws.web.console.api.sites import why_unseen
-from dws.web.console.requests.parameters import Named, version_in
+from dws.web.console.requests.messages import Named, version_in
 from dws.web.console.requests.seen import file_fact, fingerprint, shown
 from dws.web.console.services.file_sources import PAGE_ENTRIES, folded
 

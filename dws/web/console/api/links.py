@@ -15,7 +15,7 @@ from dws.tenancy.records import ROOT
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Source
 from dws.web.console.requests.caller import Caller
-from dws.web.console.requests.parameters import Parameters, version_in
+from dws.web.console.requests.messages import Parameters, version_in
 from dws.web.console.services.links import Download, Link, maker_of, pack_selection
 
 BUCKET_LINKS_MAX: Final = 1000

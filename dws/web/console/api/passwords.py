@@ -11,7 +11,7 @@ from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder
 from dws.web.console.requests.caller import Caller
-from dws.web.console.requests.parameters import Consenting
+from dws.web.console.requests.messages import Consenting
 from dws.web.console.requests.seen import Fact, settings_fact, shown
 
 

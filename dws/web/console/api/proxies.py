@@ -10,7 +10,7 @@ from dws.tenancy.proxy_health import ProxyInfo
 from dws.tenancy.records import Domain, Proxy, page_of
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.sites import certificate_summary, site_url
-from dws.web.console.requests.parameters import Named
+from dws.web.console.requests.messages import Named
 from dws.web.console.requests.seen import Fact, settings_fact, shown
 
 

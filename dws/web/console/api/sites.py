@@ -37,11 +37,10 @@ from dws.tenancy.records.restrictions import Right
 from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_of
 from dws.tenancy.validation import checked_host, unicode_host
-from dws.web.console.api.buckets import password_for
+from dws.web.console.api.buckets import may_delete, password_for
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.caller import Caller
-from dws.web.console.requests.parameters import Consenting, Parameters, SiteName
+from dws.web.console.requests.messages import Consenting, Parameters, SiteName
 from dws.web.console.requests.seen import Fact, live_fact, release_fact, settings_fact, shown
 from dws.web.console.services.file_sources import FileSource, ReleaseFiles
 

@@ -15,8 +15,13 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT, TOKEN_PREFIX, BadToken, Setting, page_of
 from dws.tenancy.records.restrictions import Right
-from dws.web.base.auth import csrf
-from dws.web.base.auth.permission import Permission, authorization, extract_token, is_bearer
+from dws.web.base.auth.permission import (
+    Permission,
+    authorization,
+    extract_token,
+    is_bearer,
+    is_dns_independent,
+)
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, HttpError
@@ -114,7 +119,7 @@ class Authenticator:
 
     def check_host(self, request: Exchange) -> None:
         """Without keys, refuse a host name that another site could point at this host (DNS rebinding)."""
-        if not (self._permission.has_keys or csrf.is_dns_independent(request.headers.get("host", ""))):
+        if not (self._permission.has_keys or is_dns_independent(request.headers.get("host", ""))):
             raise HttpError(403, "on a cluster without keys, open the console as 127.0.0.1 or localhost")
 
     async def caller_of(self, request: Exchange) -> Caller:

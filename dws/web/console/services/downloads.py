@@ -40,9 +40,9 @@ from dws.sdk.paging import versions_of
 from dws.tenancy.records.restrictions import Right
 from dws.web.base.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.web.base.link import ClusterLink
-from dws.web.base.transfers.fair_threads import in_thread
+from dws.web.base.transfers.resources import in_thread
 from dws.web.console.requests.caller import owner_of
-from dws.web.console.requests.responses import INERT
+from dws.web.console.requests.messages import INERT
 from dws.web.console.requests.seen import fingerprint
 from dws.web.console.services.file_sources import Entry, FileSource, FileSources
 from dws.web.console.services.links import Download, Link, Links

@@ -33,7 +33,7 @@ from dws.tenancy.records import AccessKey, BadToken
 from dws.web.base.content.reasons import known_bucket
 from dws.web.base.link import ClusterLink
 from dws.web.console.requests.caller import KEYLESS, Caller
-from dws.web.console.requests.parameters import query_of
+from dws.web.console.requests.messages import query_of
 from dws.web.console.requests.seen import fingerprint
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import HttpError

@@ -17,8 +17,8 @@ from dws.errors import BadName, BadRequest, Full, OverBound
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.names import check_path
 from dws.sdk.inputs.file_scan import PlannedFile
-from dws.web.base.transfers.fair_threads import in_thread
-from dws.web.console.requests.parameters import Parameters, decoded
+from dws.web.base.transfers.resources import in_thread
+from dws.web.console.requests.messages import Parameters, decoded
 from dws.web.server.bodies import BodyReader
 
 DEPLOY_MAX_BYTES: Final = GIB

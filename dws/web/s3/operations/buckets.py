@@ -21,10 +21,10 @@ from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.bucket_settings import change_settings, retry_conflicts
 from dws.web.s3.operations.tagging import replace_bucket_tags
 from dws.web.s3.operations.visibility import PUBLIC_READ, asks_for_public, publish
-from dws.web.s3.wire.arguments import parse_count, parse_token, token_after
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
 from dws.web.s3.wire.tags import BUCKET_TAGS_MAX, parse_tag_set
+from dws.web.s3.wire.targets import parse_count, parse_token, token_after
 from dws.web.s3.wire.xml import element, escaped, fields, parse_document, timestamp
 
 #: The query parameters of ListBuckets.

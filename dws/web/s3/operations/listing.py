@@ -26,10 +26,10 @@ from dws.tenancy.records.restrictions import Right
 from dws.web.s3.auth.anonymous import listable_records
 from dws.web.s3.context.request import OWNER, S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.wire.arguments import key_encoder, limit_of, next_marker, parse_token, token_after
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import etag_of, listed_class, stored_metadata
 from dws.web.s3.wire.names import LATEST, id_of, key_of, parse_id, span_of, unchecked_name
+from dws.web.s3.wire.targets import key_encoder, limit_of, next_marker, parse_token, token_after
 from dws.web.s3.wire.xml import element, escaped, fields, timestamp
 
 _Page = TypeVar("_Page", Record, PageVersion)

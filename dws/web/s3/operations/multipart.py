@@ -38,14 +38,6 @@ from dws.web.s3.context.request import ACCOUNT, OWNER, Result, S3Request, respon
 from dws.web.s3.context.storage import Storage, new_version_headers
 from dws.web.s3.operations.locks import check_lock, sent_lock
 from dws.web.s3.operations.objects import checksums_for, copy, new_metadata, requested_span, source_of, whole
-from dws.web.s3.wire.arguments import (
-    PARTS_MAX,
-    key_encoder,
-    limit_of,
-    next_marker,
-    parse_part_number,
-    parse_uint,
-)
 from dws.web.s3.wire.checksums import (
     CHECKSUM_ALGORITHM,
     CHECKSUM_TYPE,
@@ -61,6 +53,14 @@ from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import Metadata, checksums_of, class_of, etag_of, stored_metadata
 from dws.web.s3.wire.names import PARTS, UPLOADS, name_of
 from dws.web.s3.wire.tags import sent_tags, stored_tags
+from dws.web.s3.wire.targets import (
+    PARTS_MAX,
+    key_encoder,
+    limit_of,
+    next_marker,
+    parse_part_number,
+    parse_uint,
+)
 from dws.web.s3.wire.xml import element, fields, malformed, parse, timestamp
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")

@@ -31,7 +31,6 @@ from dws.web.s3.auth.anonymous import AnonymousReads
 from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage, listed_version, open_span
 from dws.web.s3.operations.locks import lock_headers, withheld_lock_headers
-from dws.web.s3.wire.arguments import limit_of, parse_part_number, parse_uint
 from dws.web.s3.wire.checksums import CHECKSUM_TYPE, checksum_xml
 from dws.web.s3.wire.conditions import evaluate_read
 from dws.web.s3.wire.errors import S3Error
@@ -48,6 +47,7 @@ from dws.web.s3.wire.metadata import (
 )
 from dws.web.s3.wire.names import LATEST, VERSION_ID, id_of, name_of
 from dws.web.s3.wire.tags import TAG_COUNT, stored_tags
+from dws.web.s3.wire.targets import limit_of, parse_part_number, parse_uint
 from dws.web.s3.wire.xml import element, fields
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers

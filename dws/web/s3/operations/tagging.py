@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from dws.access.indirect_deletes import decide_tags
+from dws.access.policy import decide_tags
 from dws.errors import Conflict, NotFound
 from dws.protocol.messages import Action, Step
 from dws.web.s3.auth.authentication import enforce

@@ -22,7 +22,7 @@ from dws.protocol.temporary_pages import UPLOAD_KEY
 from dws.sdk.publication import bucket_hazards
 from dws.tenancy.records import Bucket, check_bucket_size
 from dws.web.base.auth.timestamps import Timestamps
-from dws.web.base.transfers.fair_threads import in_thread
+from dws.web.base.transfers.resources import in_thread
 from dws.web.s3.context.request import ACCOUNT, OWNER, S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.bucket_settings import read_settings, store_settings

@@ -13,9 +13,9 @@ from dws.web.base.content.conditional import (
     evaluate_conditions,
     parse_http_date,
 )
-from dws.web.s3.wire.arguments import parse_uint
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import etag_of
+from dws.web.s3.wire.targets import parse_uint
 from dws.web.server.request_fields import known_fields
 
 READ_CONDITIONS: Final = ("if-match", "if-none-match", "if-modified-since", "if-unmodified-since", "if-range")

@@ -7,8 +7,8 @@ from xml.etree.ElementTree import Element
 
 from dws.protocol.limits import TIME_MAX
 from dws.tenancy.bucket_history import PERIOD_MAX_S
-from dws.web.s3.wire.arguments import parse_count
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.targets import parse_count
 
 DAY_S: Final = 86_400
 

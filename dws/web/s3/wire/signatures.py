@@ -16,10 +16,10 @@ from msgspec import Struct
 
 from dws.access.sigv4 import ALGORITHM, DATE_FORMAT, EMPTY_SHA256, canonical_query, request_hash, signing_key
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.targets import Target
 from dws.web.server.request_fields import HeaderFields
 
-if TYPE_CHECKING:  # these load the HTTP server, which `dws import` must do without on other systems
-    from dws.web.s3.wire.targets import Target
+if TYPE_CHECKING:  # this loads the HTTP server, which `dws import` must do without on other systems
     from dws.web.server.exchange import Exchange
 
 UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
@@ -123,7 +123,7 @@ def check_skew(signed_at: float, now: float) -> None:
         raise S3Error("RequestTimeTooSkewed", text, reason=_wrong_clock(signed_at - now))
 
 
-def from_header(authorization: str, exchange: "Exchange", target: "Target", now: float) -> Unverified:
+def from_header(authorization: str, exchange: "Exchange", target: Target, now: float) -> Unverified:
     """Parse the signature in an Authorization header. Raises S3Error."""
     fields = exchange.headers
     malformed = "AuthorizationHeaderMalformed"
@@ -136,7 +136,7 @@ def from_header(authorization: str, exchange: "Exchange", target: "Target", now:
     return Unverified(signature.access_key, signature.payload, partial(_verify, signature, exchange, target))
 
 
-def from_query(exchange: "Exchange", target: "Target", now: float) -> Unverified:
+def from_query(exchange: "Exchange", target: Target, now: float) -> Unverified:
     """Parse the signature of a presigned URL. Raises S3Error."""
     query, fields = target.query, exchange.headers
     malformed = "AuthorizationQueryParametersError"
@@ -176,7 +176,7 @@ def from_form(fields: Mapping[str, str]) -> Unverified:
     return Unverified(match[1], UNSIGNED_PAYLOAD, verify)
 
 
-def _verify(signature: Signature, exchange: "Exchange", target: "Target", secret_key: str) -> SignatureChain:
+def _verify(signature: Signature, exchange: "Exchange", target: Target, secret_key: str) -> SignatureChain:
     chain = SignatureChain(signature, secret_key)
     chain.check_head(exchange.method, exchange.raw_path, target.query, exchange.headers)
     return chain

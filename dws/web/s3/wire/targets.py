@@ -1,19 +1,26 @@
-"""Parsing of the bucket, object key and query parameters that an S3 request's URL names."""
+"""Parsing of an S3 request's bucket, object key and parameters. An invalid value raises S3Error."""
 
-from collections.abc import Mapping
-from typing import Final, NamedTuple
-from urllib.parse import parse_qsl, unquote
+from base64 import b64decode, urlsafe_b64encode
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import parse_qsl, quote, unquote
 
+from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.web.base.content.conditional import STORED_HEADERS
 from dws.web.s3.wire.errors import S3Error
-from dws.web.server.exchange import Exchange
+from dws.web.s3.wire.xml import NOT_IN_XML
 from dws.web.server.headers import is_header
+
+if TYPE_CHECKING:  # this loads the HTTP server, which `dws import` must do without on other systems
+    from dws.web.server.exchange import Exchange
 
 _PARAMETERS_MAX: Final = 200
 #: The prefixes of the headers that can also be parameters of a presigned URL, or fields of a form.
 MOVABLE_HEADERS: Final = (*STORED_HEADERS, "content-type", "content-md5", "content-range", "x-amz-", "if-")
 #: AWS's JavaScript SDK presigns uploads with the checksum of an empty body, which must be ignored.
 _EMPTY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
+
+PARTS_MAX: Final = 10_000
 
 
 class Target(NamedTuple):
@@ -29,7 +36,7 @@ class Target(NamedTuple):
     is_virtual: bool = False
 
 
-def target_of(exchange: Exchange, host_bucket: str) -> Target:
+def target_of(exchange: "Exchange", host_bucket: str) -> Target:
     """Parse the URL of an S3 request. `host_bucket` is the bucket in its host name, or "". Raises S3Error."""
     try:
         path = unquote(exchange.raw_path, errors="strict")[1:]
@@ -44,7 +51,7 @@ def target_of(exchange: Exchange, host_bucket: str) -> Target:
     return Target(bucket, key, query)
 
 
-def _parse_query(exchange: Exchange) -> dict[str, str]:
+def _parse_query(exchange: "Exchange") -> dict[str, str]:
     text = exchange.query_string
     pairs = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=_PARAMETERS_MAX)
     query = dict(pairs)
@@ -76,3 +83,56 @@ def header_value(name: str, text: str) -> str:
     if not is_header(name, value):
         raise S3Error("InvalidArgument", f"{name[:80]} contains a character not allowed in a header")
     return value
+
+
+def parse_uint(name: str, text: str) -> int:
+    text = text.strip()
+    if not (text.isascii() and text.isdigit() and len(text) < 20):
+        raise S3Error("InvalidArgument", f"{name} must be a non-negative integer, got {text[:40]!r}")
+    return int(text)
+
+
+def parse_count(name: str, text: str, limit: int) -> int:
+    count = parse_uint(name, text)
+    if not 1 <= count <= limit:
+        raise S3Error("InvalidArgument", f"{name} must be from 1 to {limit:,}, got {count:,}")
+    return count
+
+
+def parse_part_number(text: str) -> int:
+    return parse_count("the part number", text, PARTS_MAX)
+
+
+def limit_of(query: Mapping[str, str], name: str) -> int:
+    """Return the maximum number of entries in one listing response, from the query parameter `name`."""
+    return min(parse_uint(name, query[name]), LIST_MAX_ENTRIES) if query.get(name) else LIST_MAX_ENTRIES
+
+
+def token_after(last: str) -> str:
+    """Return the continuation token of a listing whose last entry is `last`."""
+    return urlsafe_b64encode(last.encode()).decode()
+
+
+def parse_token(token: str) -> str:
+    """Return the entry after which a listing with this continuation token starts."""
+    try:
+        return b64decode(token, b"-_", validate=True).decode()
+    except ValueError:
+        raise S3Error("InvalidArgument", "invalid continuation token") from None
+
+
+def key_encoder(query: Mapping[str, str]) -> Callable[[str], str]:
+    """Return the function that encodes object keys in a listing, as selected by `encoding-type`."""
+    encoding = query.get("encoding-type", "")
+    if encoding not in ("", "url"):
+        raise S3Error("InvalidArgument", f"encoding-type must be 'url', got {encoding[:40]!r}")
+    return quote if encoding else str
+
+
+def next_marker(query: Mapping[str, str], key: str) -> str:
+    """Return the key from which a client continues a truncated listing, encoded like the listing's keys."""
+    if NOT_IN_XML.search(marker := key_encoder(query)(key)):
+        # The client would continue from a replacement character, and silently miss objects.
+        text = f"the listing would continue at the key {key[:80]!r}, which XML cannot represent"
+        raise S3Error("InvalidArgument", f"{text}; list with encoding-type=url, or with ListObjectsV2")
+    return marker

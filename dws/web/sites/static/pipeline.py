@@ -54,10 +54,9 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.sites.snapshots import CurrentSite
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.proxy.guard_checks import GuardChecks, is_meant_for
-from dws.web.proxy.header_rules import DomainHeaders, filled
 from dws.web.proxy.proxies import Proxies
 from dws.web.proxy.request_head import HeaderChanges
-from dws.web.proxy.translate import AppRoute
+from dws.web.proxy.translate import AppRoute, DomainHeaders, filled
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import is_websocket_upgrade
 from dws.web.server.headers import ALLOW, READS, TEXT_HEADERS, Headers, HttpError, ResponseHead, response_head
@@ -72,12 +71,14 @@ from dws.web.sites.static.routes import (
     Route,
     RouteKey,
     Variant,
+    VariantSelector,
     configured_site,
+    is_in_future,
+    response_headers,
     route_bytes,
     site_of_host,
     variant_bytes,
 )
-from dws.web.sites.static.variants import VariantSelector, is_in_future, response_headers
 
 _log = logging.getLogger("dws.http.site")
 

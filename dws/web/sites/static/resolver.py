@@ -53,8 +53,7 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import render_listing
 from dws.web.base.sites.site_view import Found, SiteView
 from dws.web.base.sites.snapshots import CurrentSite, Snapshot
-from dws.web.proxy.header_rules import DomainHeaders, header_rules
-from dws.web.proxy.translate import AppRoute
+from dws.web.proxy.translate import AppRoute, DomainHeaders, header_rules
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, NOSNIFF, Headers, response_head
 from dws.web.sites.apps.router import AppRouter
 from dws.web.sites.static.routes import (

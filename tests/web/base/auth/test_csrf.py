@@ -6,7 +6,7 @@ import pytest
 
 from dws.protocol.addresses import host_name
 from dws.tenancy.config import ClusterConfig
-from dws.web.base.auth.csrf import HostGuard, csrf_error, own_hosts
+from dws.web.base.auth.permission import HostGuard, csrf_error, own_hosts
 
 PUBLIC = ["https://www.example.org", "http://Pages.Example.org:8080/"]
 OWN = own_hosts("www.example.net", PUBLIC, ["blog.test"])

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from dws.errors import TryAgain
-from dws.web.base.transfers.fair_threads import FairThreads, in_thread
+from dws.web.base.transfers.resources import FairThreads, in_thread
 
 HANG_S = 60
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import dws
-from dws.access.rate_limits import parse_rate
+from dws.access.visitors import parse_rate
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
 from dws.protocol import messages

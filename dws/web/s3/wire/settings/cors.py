@@ -11,8 +11,8 @@ from xml.etree.ElementTree import Element
 from dws.errors import BadRequest
 from dws.tenancy.records import CorsRule
 from dws.tenancy.validation import CORS_METHODS, check_cors
-from dws.web.s3.wire.arguments import parse_uint
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.targets import parse_uint
 from dws.web.s3.wire.xml import children, element, fields, malformed, parse_document
 from dws.web.server.headers import ANY_ORIGIN, TOKEN, Headers
 

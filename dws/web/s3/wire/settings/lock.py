@@ -6,8 +6,8 @@ from xml.etree.ElementTree import Element
 from dws.primitives.years import YEARS_MAX
 from dws.protocol.messages import LOCK_MODES
 from dws.tenancy.records import ENABLED, SUSPENDED, LockSettings
-from dws.web.s3.wire.arguments import parse_count
 from dws.web.s3.wire.periods import days_in, parse_days
+from dws.web.s3.wire.targets import parse_count
 from dws.web.s3.wire.xml import children, choice, element, fields, malformed, parse_document, required
 
 DOCUMENT: Final = "ObjectLockConfiguration"

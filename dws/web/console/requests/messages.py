@@ -1,4 +1,4 @@
-"""Decodes the query or the JSON body of a request into a typed structure."""
+"""The console's HTTP messages: typed parameters, JSON responses and errors, and security headers."""
 
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl
@@ -11,10 +11,30 @@ from dws.protocol.limits import KIB
 from dws.protocol.names import parse_version
 from dws.web.server.bodies import BodyReader
 from dws.web.server.exchange import Exchange
+from dws.web.server.headers import NO_STORE, NOSNIFF, Headers
 
 _BODY_MAX_BYTES: Final = 64 * KIB
 
 _Struct = TypeVar("_Struct", bound=Struct)
+
+ISOLATED: Final[Headers] = [
+    NOSNIFF,
+    ("referrer-policy", "no-referrer"),
+    ("cross-origin-opener-policy", "same-origin"),
+    # Users' pages on the parent and sibling names are same-site, and could otherwise share its process.
+    ("origin-agent-cluster", "?1"),
+]
+#: For everything but the console's own page. If a browser showed such a response, nothing in it would run.
+INERT: Final[Headers] = [
+    *ISOLATED,
+    NO_STORE,
+    ("content-security-policy", "sandbox; default-src 'none'; frame-ancestors 'none'"),
+]
+_JSON: Final[Headers] = [
+    *INERT,
+    ("content-type", "application/json"),
+    ("cross-origin-resource-policy", "same-origin"),
+]
 
 
 class Parameters(Struct, forbid_unknown_fields=True):
@@ -77,3 +97,11 @@ def version_in(text: str) -> int:
         return parse_version(text) if text else 0
     except ValueError as error:
         raise BadRequest(str(error)) from None
+
+
+def send_json(request: Exchange, document: object, status: int = 200) -> None:
+    request.response_bytes(status, _JSON, msgspec.json.encode(document))
+
+
+def send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:
+    request.response_bytes(status, [*_JSON, *more], msgspec.json.encode({"error": text}))

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.web.server.handover import OPENING_MAX_BYTES, Opening, parse_opening, peek_opening
 from dws.web.server.server import run_loop
+from dws.web.server.workers import OPENING_MAX_BYTES, Opening, parse_opening, peek_opening
 from tests.support.waiting import WITHIN_S
 
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dws.web.server.handover import SILENT_TICKS_MAX, BulkWorker, ChannelListener
+from dws.web.server.workers import SILENT_TICKS_MAX, BulkWorker, ChannelListener
 
 PEER = ("127.0.0.1", 1234)
 REQUEST = b"GET / HTTP/1.0\r\n\r\n"
@@ -53,7 +53,7 @@ def test_parent_serves_and_backs_off_if_the_child_cannot_start(bulk, spawn, monk
 
 
 def test_parent_serves_if_the_channel_is_full(bulk, monkeypatch):
-    monkeypatch.setattr("dws.web.server.handover._QUEUE_BYTES", 1)
+    monkeypatch.setattr("dws.web.server.workers._QUEUE_BYTES", 1)
     assert offer(bulk)
     assert not all(offer(bulk) for _ in range(100))
 
@@ -78,7 +78,7 @@ def test_child_is_killed_only_after_a_long_silence(bulk, spawn):
 
     assert offer(bulk)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dws.web.server.handover._ALIVE_EVERY_S", 0)
+        patch.setattr("dws.web.server.workers._ALIVE_EVERY_S", 0)
         asyncio.run(run_child())
     spawn.return_value.send_signal.assert_not_called()
     for _ in range(SILENT_TICKS_MAX):
