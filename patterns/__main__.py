@@ -18,6 +18,7 @@ import sys
 from patterns.zeromq.installation import reporting_missing_packages
 
 with reporting_missing_packages("python -m patterns"):
+    from patterns.bench import NAMES as BENCHMARKS
     from patterns.demos import index
     from patterns.demos.processes import DemoStuck
 
@@ -33,8 +34,8 @@ def main(arguments: list[str] | None = None) -> int:
     demo = commands.add_parser("demo", help="run a pattern in several processes and explain each step")
     demo.add_argument("name", metavar="NAME", choices=index.NAMES, help=", ".join(index.NAMES))
     demo.add_argument("--fault", action="store_true", help="inject a failure and show the recovery")
-    bench = commands.add_parser("bench", help="benchmark a pattern against plain sockets and other libraries")
-    bench.add_argument("name", metavar="NAME", nargs="?", choices=index.NAMES, help="default: all patterns")
+    bench = commands.add_parser("bench", help="compare the CPU time of patterns.easy with other libraries")
+    bench.add_argument("name", metavar="NAME", nargs="?", choices=BENCHMARKS, help="default: %(choices)s")
     diagrams = commands.add_parser("diagrams", help="print the state and sequence diagrams, as Markdown")
     diagrams.add_argument("--write", action="store_true", help="update the table of patterns/README.md")
     chosen = parser.parse_args(arguments)
@@ -43,8 +44,10 @@ def main(arguments: list[str] | None = None) -> int:
     elif chosen.command == "demo":
         importlib.import_module(f"patterns.demos.{chosen.name}").run(chosen.fault)
     elif chosen.command == "bench":
-        for name in [chosen.name] if chosen.name else index.NAMES:
-            importlib.import_module(f"patterns.bench.{name}").run()
+        from patterns.bench import comparisons
+
+        for name in [chosen.name] if chosen.name else BENCHMARKS:
+            comparisons.run(name)
     else:
         from patterns.demos import documents
 

@@ -1,5 +1,6 @@
-"""Benchmarks that compare each pattern with plain sockets, using the same frames and number of processes.
+"""The benchmarks of `python -m patterns bench` and `python -m patterns.mutex bench`."""
 
-Run them with `python -m patterns bench [NAME]`. Each is a module with `run()` that prints results and
-targets. Absolute rates depend on the host and its load; the ratios vary much less.
-"""
+from typing import Final
+
+#: The patterns whose classes in `patterns.easy` are compared with another library.
+NAMES: Final = ("request_reply", "jobs", "snapshot", "mutex", "transfer")

@@ -1,21 +1,17 @@
 """Lock benchmark: measured and predicted messages per acquisition, waiting time and throughput.
 
 It simulates groups of 2 to 64 members in virtual time, and compares the token ring with a plain PUSH/PULL
-ring that only forwards the same frames. The locks of `patterns.easy` are then compared with redis-py's.
+ring that only forwards the same frames.
 """
 
-import asyncio
-import itertools
+import statistics
 import sys
 import time
-from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Any, Final
+from collections.abc import Iterable
+from typing import Final
 
 import zmq
 
-from patterns import easy
-from patterns.bench.measure import awaited, beside, cpu_beside, free_port, has_redis, peer_module, start_redis
 from patterns.demos.mutex_members import REALM, Processes, Work
 from patterns.demos.processes import Child, DemoStuck, Parent, play, run_until
 from patterns.mutex.group import ALGORITHMS, TOKEN_RING, Timing
@@ -26,7 +22,8 @@ from patterns.mutex.token_ring import TOKEN
 SIZES: Final = (2, 4, 8, 16, 32, 64)
 RING_SIZE: Final = 2
 ENTRIES: Final = 2000
-LOCKS: Final = 200
+#: Use many short rounds, because on a busy host every long round would be disturbed.
+ROUNDS: Final = 25
 SEED: Final = 1
 SECONDS: Final = 1.0
 #: The warm-up must cover the creation of the first token, which happens through the search for a lost token.
@@ -41,45 +38,11 @@ _TIMING: Final = Timing(
 def run(sizes: Iterable[int] = SIZES, seconds: float = SECONDS) -> None:
     virtual(sizes)
     print(f"\nToken ring against a plain ring (baseline) of {RING_SIZE} processes, {seconds:g} s per run:")
-    beside(
-        f"lock token passes per second, {RING_SIZE} processes",
-        lambda: bare_ring(RING_SIZE, seconds),
-        lambda: token_ring(RING_SIZE, seconds),
-        "passes/s",
-    )
-    print("\nmutex: acquiring and releasing a lock of patterns.easy against one of redis-py")
-    if has_redis():
-        for interface in ("blocking", "asyncio"):
-            compare_locks(interface)
-
-
-def serve_locks(_child: Child, endpoint: str, directory: str) -> None:
-    with easy.LockServer(endpoint, f"{directory}/epoch", lease_s=1):
-        sys.stdin.read()
-
-
-def compare_locks(interface: str) -> None:
-    endpoint, names = f"tcp://127.0.0.1:{free_port()}", map(str, itertools.count())
-    redis = peer_module("redis.asyncio" if interface == "asyncio" else "redis")
-
-    async def use(locks: Iterable[Any]) -> int:
-        for lock in itertools.islice(locks, LOCKS):
-            await awaited(lock.acquire())
-            await awaited(lock.release())
-        return LOCKS
-
-    def batch(make: Callable[[str], Any], *, is_reused: bool) -> Callable[[], int]:
-        locks = itertools.repeat(make("one")) if is_reused else map(make, names)
-        return lambda: runner.run(use(locks))
-
-    with Parent(__name__, "bench", quiet=True) as parent, asyncio.Runner() as runner:
-        parent.start("serve_locks", "locks", endpoint, parent.directory)
-        client = redis.Redis(host="127.0.0.1", port=start_redis(parent))
-        ours = partial(easy.AsyncLock if interface == "asyncio" else easy.Lock, endpoint)
-        for title, is_reused in (("one name", True), ("many names", False)):
-            peer, pattern = (batch(make, is_reused=is_reused) for make in (client.lock, ours))
-            cpu_beside(f"{interface}, {title}", parent, peer, pattern, at_most=1.5)
-        runner.run(awaited(client.connection_pool.disconnect()))
+    rounds = [(bare_ring(RING_SIZE, seconds), token_ring(RING_SIZE, seconds)) for _ in range(ROUNDS)]
+    ratio = statistics.median(lock_rate / bare_rate for bare_rate, lock_rate in rounds)
+    # Background load can only slow a run down, so the best rates are the most reliable.
+    bare, lock = map(max, zip(*rounds, strict=True))
+    print(f"  {ratio:.0%} of baseline; best rates: baseline {bare:,.0f} passes/s, lock {lock:,.0f}")
 
 
 def virtual(sizes: Iterable[int]) -> None:
@@ -149,4 +112,4 @@ def passer(child: Child, number: str, size: str, seconds: str, prefix: str) -> N
 
 
 if __name__ == "__main__":
-    play({"passer": passer, "serve_locks": serve_locks})
+    play({"passer": passer})

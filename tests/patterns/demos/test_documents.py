@@ -2,15 +2,15 @@
 
 import ast
 import importlib
-import inspect
 import re
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from patterns import heartbeat, snapshot
+from patterns import bench, heartbeat, snapshot
 from patterns.__main__ import main
+from patterns.bench import comparisons
 from patterns.demos import documents
 from patterns.demos.documents import states
 from patterns.demos.drawing import Sequence, describe
@@ -74,9 +74,12 @@ def test_every_pattern_has_a_demo_and_a_deterministic_sequence_diagram(name: str
     assert STORIES[name]().mermaid() == STORIES[name]().mermaid()
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_every_benchmark_has_a_run_function_that_needs_no_arguments(name: str) -> None:
-    inspect.signature(importlib.import_module(f"patterns.bench.{name}").run).bind()
+def test_bench_command_reaches_the_comparison_of_every_name(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(comparisons, "peer_module", lambda _name: None)
+    assert main(["bench"]) == 0
+    assert tuple(re.findall(r"(?m)^(\w+): ", capsys.readouterr().out)) == bench.NAMES
 
 
 def test_a_state_diagram_has_an_arrow_for_every_line_of_its_table() -> None:

@@ -16,7 +16,7 @@ import pytest
 import zmq
 
 from patterns import easy
-from patterns.bench.measure import awaited
+from patterns.bench.comparisons import awaited
 from patterns.easy.channel import FRAGMENT_BYTES, FRAME_MAX_BYTES, Channel, joined
 from patterns.easy.kinds import QUESTION
 from patterns.easy.values import MESSAGE_MAX_BYTES, pack, pack_call, pack_value, unpack
