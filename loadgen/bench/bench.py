@@ -14,9 +14,7 @@ from msgspec.structs import replace
 
 from loadgen.bench import table
 from loadgen.bench.callers import measure_callers, measure_weed
-from loadgen.bench.everyday.command_jobs import COMMAND_JOB_STAGES
-from loadgen.bench.everyday.s3_jobs import S3_JOB_STAGES
-from loadgen.bench.everyday.web_jobs import WEB_JOB_STAGES
+from loadgen.bench.everyday import EVERYDAY_STAGES
 from loadgen.bench.figures import Result, conclude
 from loadgen.bench.long_tail import measure_long_tail
 from loadgen.bench.one_host import backups
@@ -30,7 +28,7 @@ from loadgen.bench.one_host.many_files import MANY_FILES_STAGES
 from loadgen.bench.one_host.page_loads import measure_page_loads
 from loadgen.bench.one_host.proxies import measure_proxies
 from loadgen.bench.run import SMALL, Run, Say, Sizes, Stages, make_machine, measure_round
-from loadgen.bench.three_hosts.stage import measure_idle_hosts, measure_three_hosts
+from loadgen.bench.three_hosts import measure_idle_hosts, measure_three_hosts
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 
@@ -39,9 +37,7 @@ ALL_STAGES: Final[Stages] = (
     (table.WEED, measure_weed),
     (table.LONG_TAIL, measure_long_tail),
     (table.PAGE_LOADS, measure_page_loads),
-    *S3_JOB_STAGES,
-    *COMMAND_JOB_STAGES,
-    *WEB_JOB_STAGES,
+    *EVERYDAY_STAGES,
     (table.BACKUP_PAGES, backups.measure_small_pages),
     (table.BACKUP_MIXED, backups.measure_mixed_files),
     (table.BACKUP_MEMORY, backups.measure_memory),

@@ -14,12 +14,11 @@ from msgspec.structs import replace
 from loadgen.bench import peers, table
 from loadgen.bench.bench import ALL_STAGES
 from loadgen.bench.checked_requests import get, send
-from loadgen.bench.everyday.trial import Trial
+from loadgen.bench.everyday import Trial
 from loadgen.bench.figures import MET, MISSED, Machine, Result, Series, judge
-from loadgen.bench.one_host.cold_disk import check_scrub_ran
+from loadgen.bench.one_host.cold_disk import check_scrub_ran, slow_disk
 from loadgen.bench.one_host.crowds import Crowd, CrowdResult, Gallery, Viewers
 from loadgen.bench.one_host.page_loads import PageLoad, check_page_load
-from loadgen.bench.one_host.slow_disk import slow_disk
 from loadgen.bench.peers import DriverFailed
 from loadgen.bench.run import SMALL, Run, measure_round
 from loadgen.bench.site_files import write_files

@@ -11,7 +11,7 @@ import pytest
 
 from loadgen.bench import table
 from loadgen.bench.peers import DriverFailed
-from loadgen.bench.three_hosts.stage import timed_request
+from loadgen.bench.three_hosts import timed_request
 from loadgen.drill.lan import Lan
 from loadgen.drill.links import NotPossible
 

@@ -1,1 +1,0 @@
-"""The comparison of three dws hosts with three MinIO nodes, each in its own network namespace."""
