@@ -54,7 +54,7 @@ PURE_IN_IO_PACKAGES = (
     "patterns.easy.feed", "dws.web.sites.apps.dispatcher",
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages",
-    "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
+    "dws.doctor.alerts.watching.notifier",
     "dws.doctor.alerts.receivers", "dws.web.proxy.upstream_set", "dws.logs.redaction",
     "dws.cli.upgrade.trial", "dws.bulk.undo.audit", "dws.web.base.verdicts",
 )  # fmt: skip

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import apprise.plugins
 
-from dws.doctor.alerts.services import SERVICES
+from dws.doctor.alerts.rendering import SERVICES
 
 for service in SERVICES.values():
     pkgutil.resolve_name(f"apprise.plugins.{service.plugin}")

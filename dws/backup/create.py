@@ -16,7 +16,7 @@ from dws.backup.baseline import baseline_for, describe_loss
 from dws.backup.listing import open_listing
 from dws.backup.saver import Saver
 from dws.backup.stores.interface import StoreError
-from dws.deploy.completeness import IncompleteSite
+from dws.deploy.blobs import IncompleteSite
 from dws.errors import Conflict, DwsError, IntegrityError, Refused
 from dws.primitives.stored_times import is_misdated
 from dws.sdk.client import Client

@@ -24,11 +24,10 @@ from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import SavedPage, initial_lock, is_same, saved_pages
 from dws.backup.verify import check_backup
 from dws.bulk.edits import usual_stage
-from dws.bulk.executor import committed_batches
-from dws.bulk.plan import Plan
+from dws.bulk.executor import Plan, committed_batches
 from dws.bulk.record import BulkChange
 from dws.client.batching.spreading import SplitBudget
-from dws.deploy.completeness import IncompleteSite, check_site, missing_in_cluster
+from dws.deploy.blobs import IncompleteSite, check_site, missing_in_cluster
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.primitives.grouping import grouped
 from dws.protocol.extras import FORMER_ID, TAGS, with_former_id

@@ -34,7 +34,7 @@ from dws.backup.listing import Listing
 from dws.backup.verify import SiteBlobs
 from dws.client.download import Page, ReadPages
 from dws.client.results import OnProgress
-from dws.deploy.completeness import IncompleteSite, incomplete_site
+from dws.deploy.blobs import IncompleteSite, incomplete_site
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotAllowed, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES

@@ -14,9 +14,8 @@ from dws.backup.archive import MANIFESTS, Archive, writable
 from dws.backup.base.interface import BackupReader, BackupWriter
 from dws.backup.encrypted.layout import LOCKS, SNAPSHOTS, is_saved_object
 from dws.backup.stores.directory import DirectoryStore
-from dws.backup.stores.interface import Store, StoreError, StoreUnavailable
+from dws.backup.stores.interface import Store, StoreError, StoreUnavailable, survey
 from dws.backup.stores.s3_access import S3Access, S3Location
-from dws.backup.stores.survey import survey
 from dws.errors import ConfigError
 from dws.tenancy.records.backup_results import BucketReport
 from patterns.zeromq.installation import install_command
@@ -70,7 +69,7 @@ def open_reader(
             f"the backups in {target} are encrypted; put the recovery key in DWS_BACKUP_KEY, or name its file"
             " with --backup-key"
         )
-    from dws.backup.encrypted.opening import reading
+    from dws.backup.encrypted.reader import reading
 
     return reading(_store(target, access, as_of), recovery_key, prefixes)
 
@@ -83,7 +82,7 @@ def open_writer(
     if isinstance(target, Path) and not (encrypt or is_encrypted(target)):
         return writable(target)
     check_libraries()
-    from dws.backup.encrypted.opening import writing
+    from dws.backup.encrypted.writer import writing
 
     key = write_key()
     return writing(_store(target, access, None), key, only_prunes=only_prunes)

@@ -12,7 +12,7 @@ from dws.backup.base.buffers import in_batches
 from dws.backup.base.interface import BackupReader, Backups, Reporter
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.stores.interface import StoreError
-from dws.deploy.completeness import IncompleteSite, incomplete_site
+from dws.deploy.blobs import IncompleteSite, incomplete_site
 from dws.errors import DwsError, IntegrityError, Refused
 from dws.primitives.digest_set import DigestSet
 from dws.protocol.names import RELEASES_FOLDER

@@ -12,7 +12,7 @@ from typing import Final
 from dws.access.exposure import Stage, can_protect
 from dws.access.losses import is_bookkeeping, reason_to_stay
 from dws.bulk.edits import AnyEdit, Copy, Revise
-from dws.bulk.plan import EditPlan
+from dws.bulk.executor import EditPlan
 from dws.bulk.record import BulkChange
 from dws.errors import Refused
 from dws.primitives.grouping import grouped

@@ -10,8 +10,8 @@ from math import ceil
 from dws.access.exposure import Stage
 from dws.access.readers import Reach
 from dws.bulk.edits import Remove, usual_stage
+from dws.bulk.executor import EditPlan, Stages
 from dws.bulk.periods import Period
-from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
 from dws.protocol.limits import BATCH_MAX_PAGES

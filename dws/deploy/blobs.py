@@ -4,28 +4,52 @@ A blob counts as present only if its content matches the digest in its name. The
 depends on how much it differs from the active release, not on the size of the site.
 """
 
-from collections.abc import AsyncIterator, Callable, Collection, Container, Iterable, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Container,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from blake3 import blake3
 
 from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules
 from dws.deploy.hashed_assets import is_hashed_asset, overrides_lifetime
-from dws.errors import BadRequest, NotFound, OverBound, SourceChanged
+from dws.errors import BadRequest, IntegrityError, NotFound, OverBound, SourceChanged
 from dws.primitives.grouping import grouped
 from dws.protocol import releases
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, PageStat, Span
 from dws.protocol.names import check_path
-from dws.protocol.releases import File, Release, SiteState, blob_name, claim_name
+from dws.protocol.releases import (
+    File,
+    Release,
+    SiteState,
+    blob_name,
+    claim_name,
+    missing_blobs,
+    read_state,
+    state_name,
+)
 from dws.protocol.urls import HEADERS, is_rules_file
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
 
-#: Manifest parts that are decoded in one go. In a gateway, visitors wait during that time.
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+#: Manifest parts, of up to 1 MiB each, that are fetched and decoded in one go. In a gateway,
+#: visitors wait during that time.
 _PARTS_AT_ONCE: Final = 32
 
 
@@ -255,3 +279,68 @@ class ReleaseBlobs:
 
 def _is_readable_with_digest(page: PageStat, digest: bytes) -> bool:
     return page.record.digest == digest and page.live_copies > 0
+
+
+class IncompleteSite(NamedTuple):
+    """A site with a release whose files are missing or damaged. `site` has no trailing slash."""
+
+    site: str
+    reason: str
+
+    def text(self, where: str) -> str:
+        return f"site {self.site}/ is incomplete in {where}: {self.reason}"
+
+
+def incomplete_site(site: str, state: SiteState, missing: dict[int, set[bytes]]) -> IncompleteSite | None:
+    if not missing:
+        return None
+    numbers = ", ".join(f"{number} (shown)" if number == state.shown else str(number) for number in missing)
+    count = len(set().union(*missing.values()))
+    blobs = "1 stored file is" if count == 1 else f"{count:,} stored files are"
+    return IncompleteSite(site, f"{blobs} missing from release{'s' * (len(missing) > 1)} {numbers}")
+
+
+def missing_in_cluster(client: "Client", site: str, state: SiteState) -> dict[int, set[bytes]]:
+    """Return the digests of a site's release files that the cluster lacks, by release number.
+
+    A page without a live copy counts as present here, because `dws doctor` reports such pages separately.
+    """
+    records = client.list(blob_name(site, b""))
+    present = {record.digest for record in records if record.name == blob_name(site, record.digest)}
+    return missing_blobs(state, present, partial(_read_from_cluster, client, site))
+
+
+def check_site(client: "Client", site: str) -> IncompleteSite | None:
+    """Return what is wrong with a site in the cluster, or None if it is complete or has no releases."""
+    try:
+        before = _current_state(client, site)
+        missing = missing_in_cluster(client, site, before)
+        after = _current_state(client, site)
+    except IntegrityError as error:
+        return IncompleteSite(site, str(error))
+    # A deploy may have dropped a release during the check, and removed its blobs.
+    return incomplete_site(
+        site, after, {number: missing[number] for number in missing if after.release(number)}
+    )
+
+
+def _current_state(client: "Client", site: str) -> SiteState:
+    try:
+        return read_state(client.get(state_name(site)))
+    except NotFound:
+        return SiteState()
+
+
+def _read_from_cluster(
+    client: "Client", site: str, digests: Sequence[bytes]
+) -> Iterator[tuple[bytes, bytes]]:
+    for group in grouped(digests, _PARTS_AT_ONCE):
+        names = {blob_name(site, digest): digest for digest in group}
+        try:
+            pages = client.get_many(list(names))
+        except NotFound:
+            pages = {}
+            for name in names:
+                with suppress(NotFound):  # the caller reports an omitted blob as missing
+                    pages[name] = client.get(name)
+        yield from ((names[name], data) for name, data in pages.items())

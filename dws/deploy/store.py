@@ -27,12 +27,14 @@ from dws.deploy.preview_links import preview_links
 from dws.deploy.review import (
     Changes,
     Review,
+    Switch,
     edit_record,
+    passwords_not_kept,
+    plan_rollback,
     review_activation,
     secret_record,
     stored_file_hazards,
 )
-from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
 from dws.deploy.versions import UNREADABLE, OrdinaryPages, SiteVersions
 from dws.errors import (

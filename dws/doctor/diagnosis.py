@@ -18,24 +18,31 @@ from urllib.parse import urlsplit
 
 from dws.auth.key_mismatch import refusal
 from dws.doctor.alerts.control import list_receivers
+from dws.doctor.alerts.receivers import receiver_findings
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.host_survey import Connection, HostSurvey, survey_hosts
-from dws.doctor.release_survey import CHECK_MAX_S, check_releases, recheck_releases
 from dws.doctor.reports import DoctorReport
-from dws.doctor.rules.alerts import receiver_findings
 from dws.doctor.rules.cluster import examine, is_steady
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
 from dws.doctor.rules.hosts import adapted_to_hosts
-from dws.doctor.rules.proxies import proxy_findings
 from dws.doctor.rules.tenancy import (
     certificate_findings,
+    proxy_findings,
     refusals_query,
     refused_key_findings,
     refused_visitor_findings,
 )
 from dws.doctor.site_checks import check_cluster, cluster_sites
-from dws.doctor.tenancy_survey import check_reservations, check_tenancy, closed_folders, hidden_pages
+from dws.doctor.tenancy_survey import (
+    CHECK_MAX_S,
+    check_releases,
+    check_reservations,
+    check_tenancy,
+    closed_folders,
+    hidden_pages,
+    recheck_releases,
+)
 from dws.errors import DwsError
 from dws.host.logs.reader import read_logs
 from dws.host.overview.listing import listing_of

@@ -1,7 +1,7 @@
-"""The `dws doctor` checks for buckets, access keys, domains and apps. They need only a read key."""
+"""The `dws doctor` checks for buckets, access keys, domains, apps and releases. They need only a read key."""
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -9,19 +9,23 @@ from dws.access.basic_auth import names_above
 from dws.access.exposure import Guards
 from dws.access.visibility import published_at, upgrade_hint, visibility
 from dws.auth.keys import ClientKey
+from dws.deploy.blobs import ReleaseBlobs, check_site
+from dws.deploy.deploy import ClientLink, take
 from dws.deploy.site import search_sites
+from dws.deploy.store import Look
 from dws.doctor.rules import tenancy as rules
 from dws.doctor.rules.findings import Finding, notice
-from dws.doctor.rules.sites import may_be_meant_as_site, scripts_blocked
+from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, scripts_blocked, site_incomplete
 from dws.doctor.rules.space import history_finding, is_filled_by_history
-from dws.errors import DwsError
+from dws.errors import DwsError, TimedOut
 from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
 from dws.protocol.names import IGNORED_ACLS, RESERVATIONS_PREFIX, folders_above, is_below, reserved_app_prefix
 from dws.protocol.namespace import FILES, OBJECTS, RELEASES
 from dws.protocol.releases import state_name
-from dws.protocol.urls import INDEX
-from dws.sdk.client import Client
+from dws.protocol.urls import INDEX, NETLIFY_TOML
+from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
+from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
@@ -36,6 +40,9 @@ _PREFIXES_MAX: Final = 100
 #: The size of each sample of an app's files, and the number of subfolders that get a sample of their own.
 _SAMPLE_NAMES: Final = 10
 _FOLDERS_MAX: Final = 5
+
+#: Time limit for checking the releases. Sites that are not reached by then are skipped, with a notice.
+CHECK_MAX_S: Final = 30.0
 
 
 def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) -> Iterator[Finding]:
@@ -167,3 +174,66 @@ def _unguarded(client: Client, files: list[str]) -> list[str]:
     names = {guard for name in files for guard in names_above(name)}
     guards = Guards(client.get_many([page.record.name for page in client.stat(names) if page]))
     return [name for name in files if not (guards.hiding_state(name) or guards.rule_for(name))]
+
+
+def check_releases(
+    client: Client, limit_s: float = CHECK_MAX_S, on_search: Callable[[float], None] = lambda waited_s: None
+) -> Iterator[Finding]:
+    """Yield a `dws doctor` finding for each deployed site that lacks files or could not be checked.
+
+    If the search for sites takes several requests, `on_search` gets the duration of each but the last.
+    """
+    asked_at = time.monotonic()
+    deadline = asked_at + limit_s
+
+    def check_time(position: str) -> None:
+        if time.monotonic() > deadline:
+            raise TimedOut(f"the check stopped at {position} after {limit_s:.0f} s")
+
+    try:
+        for sites, position in search_sites(client):
+            if position:
+                on_search(time.monotonic() - asked_at)
+            for site in sites:
+                check_time(f"{site}/")
+                yield from _check_site_releases(client, site)
+            if position:
+                check_time(position)
+            asked_at = time.monotonic()
+    except DwsError as error:
+        yield _releases_unchecked("cluster", str(error))
+
+
+def recheck_releases(client: Client, earlier: Sequence[Finding]) -> Iterator[Finding]:
+    """Repeat `check_releases` for only the sites that its earlier findings name."""
+    deadline = time.monotonic() + CHECK_MAX_S
+    by_folder: dict[str, list[Finding]] = {}
+    for finding in earlier:
+        by_folder.setdefault(finding.where.removesuffix(NETLIFY_TOML), []).append(finding)
+    for folder, findings in by_folder.items():
+        can_check = folder.endswith("/") and time.monotonic() < deadline
+        yield from _check_site_releases(client, folder[:-1]) if can_check else findings
+
+
+def _check_site_releases(client: Client, site: str) -> Iterator[Finding]:
+    try:
+        if found := check_site(client, site):
+            yield site_incomplete(site, found.reason)
+        else:
+            yield from _check_netlify_toml(client, site)
+    except DwsError as error:
+        yield _releases_unchecked(f"{site}/", str(error))
+
+
+def _check_netlify_toml(client: Client, site: str) -> Iterator[Finding]:
+    """Report a `netlify.toml` in the active release. A deploy that applies the file does not store it."""
+    active = take(ClientLink(client, site), Look()).state.current
+    if active and active.manifest:
+        data = complete(ReleaseBlobs(calls_of(client), site).rule_file(active.manifest, f"/{NETLIFY_TOML}"))
+        reason = f"release {active.number} was made by a version of dws that ignored this file"
+        yield from check_unapplied(f"{site}/{NETLIFY_TOML}", data, reason)
+
+
+def _releases_unchecked(where: str, reason: str) -> Finding:
+    text = f"not all releases were checked for missing files: {reason}"
+    return notice("releases-unchecked", where, text, "`dws backup` checks every site")

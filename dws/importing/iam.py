@@ -1,29 +1,382 @@
-"""The import of MinIO's users and service accounts as access keys with the same ids and secrets."""
+"""The import of MinIO's users and service accounts as access keys with the same ids and secrets.
 
+`KeyPlanner` translates one account without I/O, and says what to report. `KeyImport` stores the results.
+"""
+
+import shlex
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from enum import IntEnum
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dws.errors import Conflict
-from dws.importing.iam_export import Account, Export
-from dws.importing.iam_plan import KeyPlanner
+from dws.access.policy import has_ended
+from dws.access.principal import FrontEnd, Principal
+from dws.errors import BadName, BadRequest, Conflict
+from dws.importing.iam_export import Account, Export, Rights, literal_start, scope_of
 from dws.importing.omissions import Omission, OnOmission
+from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
 from dws.sdk.config_calls import ConfigCalls, sealed_credentials
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import hash_password
-from dws.tenancy.records import KEYS, UNKNOWN_SERVER, AccessKey, extra_of, page_of, setting_of
+from dws.tenancy.records import DOCUMENT, KEYS, UNKNOWN_SERVER, AccessKey, extra_of, page_of, setting_of
+from dws.tenancy.records.restrictions import BASIC_RIGHTS, Restriction, Right
+from dws.tenancy.validation import check_credentials, checked_prefixes, is_bucket
+
+#: The rest of a record is for the encrypted secret and its fingerprint.
+_KEY_MAX_BYTES: Final = EXTRA_MAX_BYTES - 512
 
 #: The metadata entry by which an import recognizes its own keys. A client cannot decrypt a stored secret, and
 #: the id is not enough: two servers may each have a user `app`. Revoking the key removes the entry.
 _FINGERPRINT: Final = "imported"
 _FINGERPRINT_BYTES: Final = 4
+
+
+class Level(IntEnum):
+    """The grants of an access key. Each includes the ones before it."""
+
+    READ = 1
+    OBJECTS = 2
+    WRITE = 3
+
+
+#: The grant of each prefix, such as `/media/`.
+Grants = dict[str, Level]
+
+
+def _actions(level: Level, names: str) -> dict[str, Level]:
+    return {f"s3:{name}": level for name in names.split()}
+
+
+#: A policy must allow this action for a grant below WRITE. Restrictions withhold the grant's other rights.
+_MAIN_ACTIONS: Final = {Level.READ: "s3:GetObject", Level.OBJECTS: "s3:PutObject"}
+#: A policy must allow all of these for WRITE. In MinIO, too, they include the old versions of an object.
+_REQUIRED: Final = (
+    _actions(Level.READ, "GetObject ListBucket")
+    | _actions(Level.OBJECTS, "PutObject DeleteObject")
+    | _actions(Level.WRITE, "PutObjectRetention PutObjectLegalHold")
+)
+_REQUIRED_FOR_BUCKET: Final = _REQUIRED | _actions(
+    Level.WRITE,
+    "CreateBucket DeleteBucket PutBucketPolicy DeleteBucketPolicy PutBucketVersioning PutBucketTagging"
+    " PutLifecycleConfiguration PutBucketObjectLockConfiguration",
+)
+#: The lowest grant that includes each right. READ includes all rights that are not listed here.
+#: PUT_POLICY starts at OBJECTS, because MinIO requires that right for PutObjectAcl.
+_FIRST_LEVELS: Final = {
+    **dict.fromkeys((Right.PUT_TAGS, Right.DELETE_TAGS, Right.ABORT_UPLOAD, Right.PUT_POLICY), Level.OBJECTS),
+    Right.DELETE: Level.OBJECTS,
+    **dict.fromkeys((Right.PUT_CORS, Right.DELETE_CORS), Level.WRITE),
+}
+#: The rights that need several actions. History holds content that MinIO would have deleted, so the
+#: fallbacks to GetObject and ListBucket do not apply to it.
+_COMBINED: Final = {
+    Right.HISTORY: ("s3:GetObjectVersion", "s3:ListBucketVersions"),
+    Right.GET_VERSION_ATTRIBUTES: ("s3:GetObjectVersionAttributes", "s3:GetObjectVersion"),
+}
+#: The rights whose loss is reported. Any grant lets CreateBucket succeed for an existing bucket.
+_REPORTED: Final = {
+    action: level for action, level in _REQUIRED_FOR_BUCKET.items() if action != "s3:CreateBucket"
+} | _actions(Level.OBJECTS, "PutObjectTagging DeleteObjectTagging")
+
+
+class Translation(NamedTuple):
+    """The grants that stay within an account's rights.
+
+    Attributes:
+        lost: The actions that `grants` may lack, by prefix.
+        wider: The grants that would also allow those actions, and with them more than MinIO did.
+    """
+
+    grants: Grants
+    lost: dict[str, list[str]]
+    wider: Grants
+
+
+def translate(rights: Rights, buckets: Iterable[str]) -> Translation:
+    """Return grants in these buckets only, whatever wildcards the policies have."""
+    grants: Grants = {}
+    lost: dict[str, list[str]] = {}
+    for bucket in sorted(filter(is_bucket, buckets)):
+        reach = [(action, path) for action in _REPORTED for path in rights.reach(action, bucket)]
+        # A pattern such as `*/shared/*` covers that folder in every bucket.
+        starts = (literal_start(it.partition("/")[2]) for rule in rights.rules for it in rule.patterns)
+        paths = {path for _, path in reach} | {f"{bucket}/{it}" for it in starts if reach}
+        for prefix in filter(_is_prefix, {f"/{it.removesuffix('/')}/" for it in paths}):
+            if level := next((it for it in reversed(Level) if _permits(rights, it, prefix[1:])), None):
+                grants[prefix] = level
+        for action, path in reach:
+            is_withheld = action.removeprefix("s3:") in BASIC_RIGHTS and not _allows(rights, action, path)
+            if is_withheld or not includes(grants, f"/{path}", _REPORTED[action]):
+                lost.setdefault(_folder_of(path), []).append(action)
+    needed = {prefix: max(_REPORTED[it] for it in actions) for prefix, actions in lost.items()}
+    wider = grants | {prefix: max(level, grants.get(prefix, level)) for prefix, level in needed.items()}
+    return Translation(_outermost(grants), lost, _outermost(wider))
+
+
+def restrictions(rights: Rights, grants: Grants) -> tuple[tuple[Restriction, ...], list[Right]]:
+    """Return what to withhold from the grants, and those minor rights that MinIO may allow more often.
+
+    `translate` reports the losses of basic rights.
+    """
+    basic: list[Restriction] = []
+    by_exceptions: dict[tuple[str, ...], list[Right]] = {}
+    narrowed: list[Right] = []
+    for right in Right:
+        actions = _COMBINED.get(right, (f"s3:{right}",))
+        level = _FIRST_LEVELS.get(right, Level.READ)
+        granted = {scope_of(actions[0], it[1:]) for it in grants if grants[it] >= level}
+        possible = granted
+        for action in actions:
+            possible = {it for path in possible for it in _reach_below(rights, action, path)}
+        allowed = {path for path in possible if all(_allows(rights, it, path) for it in actions)}
+        if not granted <= allowed:
+            exceptions = tuple(f"/{it}" for it in sorted(allowed))
+            if right in BASIC_RIGHTS:
+                basic.append(Restriction((right,), exceptions))
+            else:
+                by_exceptions.setdefault(exceptions, []).append(right)
+        if right is not Right.HISTORY and right not in BASIC_RIGHTS and possible != allowed:
+            narrowed.append(right)
+    return (*basic, *(Restriction(tuple(some), paths) for paths, some in by_exceptions.items())), narrowed
+
+
+def limit_options(rights: Rights, grants: Grants) -> Iterator[str]:
+    """Yield the options of `dws access-key create` that withhold what MinIO allowed nowhere in the grants."""
+    for right, option in ((Right.LIST, "--no-list"), (Right.DELETE, "--no-delete")):
+        paths = [it[1:] for it in grants if grants[it] >= _FIRST_LEVELS.get(right, Level.READ)]
+        if paths and not any(_reach_below(rights, f"s3:{right}", it) for it in paths):
+            yield option
+
+
+def _reach_below(rights: Rights, action: str, path: str) -> list[str]:
+    reach = rights.reach(action, path.partition("/")[0])
+    return [path] * path.startswith(tuple(reach)) + [it for it in reach if it.startswith(path)]
+
+
+def includes(grants: Grants, name: str, level: Level) -> bool:
+    return any(name.startswith(prefix) and granted >= level for prefix, granted in grants.items())
+
+
+def _permits(rights: Rights, level: Level, path: str) -> bool:
+    if level in _MAIN_ACTIONS:
+        return _allows(rights, _MAIN_ACTIONS[level], path)
+    required = _REQUIRED_FOR_BUCKET if path.count("/") == 1 else _REQUIRED
+    return all(_allows(rights, it, path) for it in required)
+
+
+def _allows(rights: Rights, action: str, path: str) -> bool:
+    # One right covers objects and versions in dws. MinIO checks only that the second action is not denied.
+    is_in_doubt = action == "s3:DeleteObject" and rights.may_deny("s3:DeleteObjectVersion", path)
+    return rights.surely_allows(action, path) and not is_in_doubt
+
+
+def _outermost(grants: Grants) -> Grants:
+    kept: Grants = {}
+    for prefix, level in sorted(grants.items()):
+        if not includes(kept, prefix, level):
+            kept[prefix] = level
+    return kept
+
+
+def _folder_of(path: str) -> str:
+    """Return the prefix of the innermost folder around a path, or else that of its bucket."""
+    folder = f"/{path.rpartition('/')[0]}/"
+    return folder if _is_prefix(folder) else f"/{path.partition('/')[0]}/"
+
+
+def _is_prefix(text: str) -> bool:
+    """Return True if a grant can have exactly this prefix. Normalizing `/a/./` would widen it."""
+    try:
+        return checked_prefixes([text]) == (text,)
+    except BadName:
+        return False
+
+
+class KeyPlan(NamedTuple):
+    """The key that dws should have, or None to store nothing, and the reasons of the omissions."""
+
+    key: AccessKey | None
+    reasons: list[str]
+
+
+@dataclass(frozen=True)
+class KeyPlanner:
+    """The state against which accounts are planned.
+
+    Attributes:
+        keys: All access keys of dws by name, including the revoked ones.
+        buckets: The buckets of this import.
+        source_key_id: The id with which the import reads the source.
+        locked: The buckets that are about to get Object Lock.
+        source_url: The endpoint of the source.
+    """
+
+    config: ClusterConfig
+    keys: dict[str, AccessKey]
+    buckets: Collection[str]
+    export_path: str
+    source_key_id: str
+    now: float
+    locked: Collection[str] = ()
+    source_url: str = UNKNOWN_SERVER
+
+    def plan(self, account: Account, own: AccessKey | None) -> KeyPlan:
+        """Plan one account. `own` is the valid key that an earlier import has stored for it."""
+        revoke = f"dws access-key revoke {account.key_name}"
+        still_valid = _still_valid(own) if own else ""
+        obstacle = _why_unusable(account, self.now)
+        if obstacle and (other := self.config.keys.get(account.id)) and self._is_from_source(other):
+            # The key may have been created by hand from the export, or with an earlier secret.
+            still_valid = _still_valid(other)
+        if obstacle := obstacle or ("" if own else self._conflict(account)):
+            return KeyPlan(None, [f"not imported, because {obstacle}{still_valid}"])
+        held = self._buckets_of(own) if own else set()
+        found = translate(account.rights, {*self.buckets, *held})
+        if doubt := "" if own else self._doubt(account):
+            remedy = f". To import it anyway, run `{self._command(account, found.wider)}`" * bool(found.wider)
+            return KeyPlan(None, [f"not imported, because {doubt}{remedy}"])
+        sites = {it for it in map(top_folder, found.grants) if it not in held and self._is_site(it)}
+        grants = {prefix: level for prefix, level in found.grants.items() if top_folder(prefix) not in sites}
+        losses = [*_losses(account, found), *(f"it gets no grant for the site {it}" for it in sorted(sites))]
+        if losses:
+            command = f"{revoke} && " * bool(grants or own) + self._command(account, found.wider)
+            remedy = f"To grant that, and with it more than MinIO did, run `{command}`"
+            losses = [f"{'narrowed' if grants else 'not imported'}: {'; '.join(losses)}. {remedy}"]
+        losses += self._admin_losses(account, grants)
+        if not grants:
+            return KeyPlan(None, [*losses, f"it has no grant any more{still_valid}"] if own else losses)
+        withheld, narrowed = restrictions(account.rights, grants)
+        key = replace(self._key(account, own, grants), withheld=withheld)
+        if key.is_unrestricted:
+            key = replace(key, withheld=key.basic_restrictions)
+        elif narrowed:
+            losses.append(
+                f"narrowed: dws cannot express where its policies allow {', '.join(narrowed)}. To allow"
+                f" that, and with it more than MinIO did, run `dws access-key unrestrict {key.name}`"
+            )
+        if len(extra_of(replace(key, sealed_secret=b""))[DOCUMENT].encode()) > _KEY_MAX_BYTES:
+            reason = f"its {len(grants)} grants exceed the {_KEY_MAX_BYTES:,} bytes of an access key"
+            return KeyPlan(None, [f"not imported, because {reason}{still_valid}"])
+        return KeyPlan(key, losses)
+
+    def deleted_accounts(self, accounts: Collection[Account]) -> dict[str, str]:
+        """Return a warning by id for each valid key from this source whose account is not in the export."""
+        ids = {it.id for it in accounts}
+        return {
+            key.id: f"the export no longer has this account (server: {key.imported_from}){_still_valid(key)}"
+            for key in self.keys.values()
+            if key.id not in ids and self._is_from_source(key)
+        }
+
+    def _is_from_source(self, key: AccessKey) -> bool:
+        """Return True for a valid key whose account came from this source."""
+        if not key.imported_from or key.why_invalid(self.now):
+            return False
+        # A server can have several URLs, so a grant in one of its buckets also counts as a match.
+        has_same_url = key.imported_from == self.source_url != UNKNOWN_SERVER
+        return has_same_url or not self._buckets_of(key).isdisjoint(self.buckets)
+
+    def _conflict(self, account: Account) -> str:
+        other = self.config.keys.get(account.id) or self.keys.get(account.key_name)
+        if other is None:
+            return ""
+        if other.revoked_at:
+            return f"the access key {other.name} was revoked in dws"
+        return (
+            f"dws has another access key with this {'id' if other.id == account.id else 'name'}, or the"
+            f" secret has changed in MinIO. The key {other.name} is unchanged: {other.grants_text}"
+        )
+
+    def _doubt(self, account: Account) -> str:
+        if account.is_external:
+            return "its user comes from LDAP or OpenID, and dws would not notice when that user loses access"
+        # The accounts of a former root user look the same in the export, but have no rights.
+        if account.unlisted_parent not in ("", self.source_key_id):
+            parent = account.unlisted_parent
+            return f"the export lacks its user {parent}. If that is MinIO's root user, import with its key"
+        return ""
+
+    def _is_site(self, name: str) -> bool:
+        return bool((bucket := self.config.bucket(name)) and bucket.is_site)
+
+    def _has_ended(self, key: AccessKey, prefix: str) -> bool:
+        return has_ended(Principal.of_key(FrontEnd.S3, key), prefix, self.config)
+
+    def _buckets_of(self, key: AccessKey) -> set[str]:
+        return {
+            top_folder(it) for it in (*key.read, *key.objects, *key.write) if not self._has_ended(key, it)
+        }
+
+    def _key(self, account: Account, own: AccessKey | None, grants: Grants) -> AccessKey:
+        key = own or AccessKey(
+            account.key_name, account.id, created_at=self.now, imported_from=self.source_url
+        )
+        # A bucket that reuses the name of a removed one accepts only keys that are newer than the removal.
+        if any(self._has_ended(key, it) for it in grants):
+            key = replace(key, created_at=self.now)
+        read, objects, write = (tuple(it for it in grants if grants[it] is level) for level in Level)
+        return replace(key, read=read, objects=objects, write=write, expires_at=float(account.expires_at))
+
+    def _command(self, account: Account, grants: Grants) -> str:
+        flags = [word for prefix, level in grants.items() for word in (f"--{level.name.lower()}", prefix)]
+        flags += limit_options(account.rights, grants)
+        if account.expires_at:
+            flags += ["--for", f"{max(int(account.expires_at - self.now) // 3600, 1)}h"]
+        return shlex.join(
+            ["dws", "access-key", "create", account.key_name, *flags, "--import", self.export_path]
+        )
+
+    def _admin_losses(self, account: Account, grants: Grants) -> Iterator[str]:
+        """Yield the lost rights that no grant for an imported bucket can bring back."""
+        if account.rights.may_administer:
+            yield "its admin rights are left out; `dws access-key create NAME --admin` creates an admin key"
+        if grants and account.rights.has_bucket_wildcard:
+            yield "narrowed: its policy has a wildcard for buckets, but its grants name only imported ones"
+        for name in sorted({top_folder(it) for it in grants if grants[it] is Level.WRITE}):
+            bucket = self.config.bucket(name) or DEFAULTS
+            if bucket.object_lock or name in self.locked:
+                yield f"narrowed: only admin keys can release legal holds or bypass a retention in {name}"
+            if bucket.object_lock and not bucket.allows_compliance:
+                command = f"dws bucket set {name} --allow-compliance"
+                yield f"narrowed: it cannot lock objects in compliance mode until you run `{command}`"
+
+
+def _still_valid(key: AccessKey) -> str:
+    return f". The key of an earlier import is unchanged; end it with `dws access-key revoke {key.name}`"
+
+
+def _why_unusable(account: Account, now: float) -> str:
+    try:
+        check_credentials(account.id, account.secret)
+    except BadRequest as error:
+        return str(error)
+    return "it has expired" if 0 < account.expires_at <= now else account.why_inactive
+
+
+def _losses(account: Account, found: Translation) -> Iterator[str]:
+    prefixes_by_actions: dict[str, list[str]] = {}
+    for prefix, lost in found.lost.items():
+        prefixes_by_actions.setdefault(", ".join(dict.fromkeys(lost)), []).append(prefix)
+    for actions, prefixes in prefixes_by_actions.items():
+        yield f"it loses {actions} in {', '.join(prefixes)}"
+    if found.lost:
+        obstacles = dict.fromkeys(it for rule in account.rights.rules for it in rule.obstacles())
+        policies = f"its policies ({', '.join(account.policies)})"
+        if obstacles:
+            yield f"grants cannot express these parts of {policies}: {', '.join(obstacles)}"
+        else:
+            yield (
+                f"{policies} allow only a part of a grant: --read needs GetObject, --objects needs"
+                " PutObject, and --write needs all settings and locks"
+            )
 
 
 class KeyChanges(NamedTuple):

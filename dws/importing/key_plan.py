@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from dws.backup.restore_versions import NO_LOCK, UNRETAINED, lock_of, retention_of
 from dws.importing.ledger import NOTHING, Ledger, Notes, hash_of, stamp_of
-from dws.importing.source_versions import NULL_VERSION, SourceVersion
+from dws.importing.source_documents import NULL_VERSION, SourceVersion
 from dws.protocol.extras import TAGS, with_tags
 from dws.protocol.messages import ABSENT, ObjectLock, PageVersion, Revision
 from dws.tenancy.lifecycle import Candidate, covers, current_due_at, noncurrent_due_at

@@ -29,7 +29,7 @@ from dws.importing.key_plan import (
 from dws.importing.ledger import NOTHING, StoredLedger, hash_of, stamp_of
 from dws.importing.omissions import Omission, OnOmission
 from dws.importing.source import SourceBucket
-from dws.importing.source_versions import (
+from dws.importing.source_documents import (
     NULL_VERSION,
     Details,
     Labels,

@@ -24,7 +24,7 @@ from dws.importing.key_plan import (
 from dws.importing.key_reader import KeyReader, labelled
 from dws.importing.ledger import STAMP, Notes, Stamp
 from dws.importing.source_content import as_sent
-from dws.importing.source_versions import NULL_VERSION, Details, Unreadable
+from dws.importing.source_documents import NULL_VERSION, Details, Unreadable
 from dws.primitives.grouping import grouped
 from dws.protocol.extras import with_former_id
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES

@@ -12,8 +12,7 @@ from msgspec.structs import replace
 from dws.access.readers import Reach
 from dws.access.replaced_pages import is_public
 from dws.backup.hiding import hide, reveal
-from dws.bulk.executor import execute
-from dws.bulk.plan import Plan
+from dws.bulk.executor import Plan, execute
 from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
 from dws.importing.key_plan import OTHER_SOURCE, AppliedRule, Drop, KeyPlan, Wanted, Write
@@ -21,7 +20,7 @@ from dws.importing.key_reader import KeyReader
 from dws.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
 from dws.importing.omissions import OnOmission
 from dws.importing.source import SourceBucket
-from dws.importing.source_versions import SourceKey, Unreadable
+from dws.importing.source_documents import SourceKey, Unreadable
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import MIB
 from dws.protocol.urls import is_rules_file

@@ -14,16 +14,21 @@ from typing import Final, TypeVar
 
 from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
 from dws.backup.stores.s3_access import S3Access
-from dws.backup.stores.s3_client import RetryPolicy
-from dws.backup.stores.s3_failures import NotSupported, refusal_behind
+from dws.backup.stores.s3_client import NotSupported, RetryPolicy, refusal_behind
 from dws.backup.stores.s3_reader import AMAZON_SERVER, CLOUDFLARE_SERVER, GOOGLE_SERVER, Request, S3Reader
 from dws.errors import DwsError, IntegrityError, NotFound
 from dws.importing.source_content import CHANGED, SourceContent, as_sent, check_unchanged
 from dws.importing.source_documents import (
     LEGAL_HOLD,
     LOCK_MODE,
+    NULL_VERSION,
     BucketListing,
+    Details,
+    Labels,
     ListingPage,
+    SourceKey,
+    SourceVersion,
+    Unreadable,
     encryption_obstacle,
     labels_in,
     parse_buckets,
@@ -34,14 +39,6 @@ from dws.importing.source_documents import (
     uses_kms,
 )
 from dws.importing.source_listing import Api, SourceListing, from_generations
-from dws.importing.source_versions import (
-    NULL_VERSION,
-    Details,
-    Labels,
-    SourceKey,
-    SourceVersion,
-    Unreadable,
-)
 from dws.web.base.content.conditional import parse_http_date
 
 _Result = TypeVar("_Result")

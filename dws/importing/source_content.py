@@ -10,8 +10,7 @@ from dws.backup.stores.http_connection import HttpConnection
 from dws.backup.stores.interface import StoreError
 from dws.backup.stores.s3_reader import Request, S3Reader
 from dws.errors import DwsError, IntegrityError
-from dws.importing.source_documents import bare_etag, uses_kms
-from dws.importing.source_versions import Details, SourceVersion, Unreadable
+from dws.importing.source_documents import Details, SourceVersion, Unreadable, bare_etag, uses_kms
 
 CHANGED: Final = "it changed in the source during the import; run the import again"
 _MD5: Final = re.compile(r"[0-9a-fA-F]{32}")

@@ -1,4 +1,7 @@
-"""Parsers for the listings, tags and locks of an import's source. They raise ValueError for bad input."""
+"""The objects of the S3 server that an import reads, and the parsers for their listings, tags and locks.
+
+The parsers raise ValueError for bad input.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
@@ -13,7 +16,10 @@ import msgspec
 
 from dws.backup.stores.interface import StoreError
 from dws.backup.stores.s3_reader import AMAZON_SERVER, parse_xml
-from dws.importing.source_versions import NULL_VERSION, Labels, SourceKey, SourceVersion
+from dws.errors import DwsError
+
+#: The version ID of an object that was written without versioning.
+NULL_VERSION: Final = "null"
 
 ENCRYPTION: Final = "x-amz-server-side-encryption"
 LOCK_MODE: Final = "x-amz-object-lock-mode"
@@ -21,6 +27,62 @@ LEGAL_HOLD: Final = "x-amz-object-lock-legal-hold"
 _RETAIN_UNTIL: Final = "x-amz-object-lock-retain-until-date"
 _ARCHIVES: Final = ("GLACIER", "DEEP_ARCHIVE", "INTELLIGENT_TIERING")
 _ENTRIES: Final = ("Version", "DeleteMarker", "Contents")
+
+
+class Unreadable(DwsError):
+    """One version or setting cannot be imported, but others can. The message is only the reason."""
+
+
+class Labels(NamedTuple):
+    """A version's tags and lock. Unlike its content and headers, they can change while its date stays."""
+
+    #: Sorted by key.
+    tags: tuple[tuple[str, str], ...] = ()
+    #: GOVERNANCE, COMPLIANCE or "".
+    retention_mode: str = ""
+    #: A Unix time, which may have passed.
+    retain_until: float = 0.0
+    has_legal_hold: bool = False
+    #: True if the source refused to show the tags or the lock, so that the version may have more.
+    is_partial: bool = False
+
+    @property
+    def is_locked(self) -> bool:
+        return bool(self.retention_mode) or self.has_legal_hold
+
+
+class SourceVersion(NamedTuple):
+    """A version of an object, or a delete marker, as the source lists it."""
+
+    key: str
+    version_id: str
+    #: A Unix time, with milliseconds at MinIO. Replacing the headers of an object changes it too.
+    modified: float
+    size_bytes: int = 0
+    #: Without quotes.
+    etag: str = ""
+    is_delete_marker: bool = False
+    #: Why this version cannot be imported, if the listing already shows that.
+    obstacle: str = ""
+    #: Only MinIO lists these. `SourceBucket.labels` works with every store.
+    listed_labels: Labels | None = None
+    is_latest: bool = False
+    #: True for a storage class whose objects may have to be restored before they can be read.
+    may_be_archived: bool = False
+
+
+class SourceKey(NamedTuple):
+    """A key with its versions and delete markers, oldest first."""
+
+    key: str
+    versions: tuple[SourceVersion, ...]
+
+
+class Details(NamedTuple):
+    """What a version has besides content. Header names are in lower case, and values are Latin-1 text."""
+
+    headers: dict[str, str]
+    labels: Labels
 
 
 class BucketListing(NamedTuple):

@@ -12,8 +12,7 @@ from operator import attrgetter, itemgetter
 from typing import Final
 
 from dws.backup.stores.interface import StoreError, StoreUnavailable
-from dws.importing.source_documents import ListingPage, grouped_by_key
-from dws.importing.source_versions import NULL_VERSION, SourceKey, SourceVersion
+from dws.importing.source_documents import NULL_VERSION, ListingPage, SourceKey, SourceVersion, grouped_by_key
 from dws.runtime.spill import Sorter, SpilledList
 
 _PAGE_KEYS: Final = 1000

@@ -11,7 +11,7 @@ from dws.access.path_patterns import matches_wildcards
 from dws.access.public_access import PublicAccess
 from dws.errors import BadRequest
 from dws.importing.omissions import Omission
-from dws.importing.source_versions import Unreadable
+from dws.importing.source_documents import Unreadable
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.records import ENABLED, Bucket
 from dws.web.s3.wire.errors import S3Error

@@ -7,7 +7,8 @@ from blake3 import blake3
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.base.retention import Retention
 from dws.backup.encrypted.keys import RecoveryKey
-from dws.backup.encrypted.opening import reading, writing
+from dws.backup.encrypted.reader import reading
+from dws.backup.encrypted.writer import writing
 from dws.backup.stores.interface import Lifecycle, LockSettings, StoredObject, StoreError
 from dws.errors import IntegrityError
 

@@ -51,7 +51,7 @@ def test_commands_need_no_more_memory_for_more_files(shared_cluster, monkeypatch
     monkeypatch.setattr(spill.SpilledList.__init__, "__defaults__", (100,))
     monkeypatch.setattr(spill, "_RUN_BLOCK_ITEMS", 2)
     # Concurrent batches would make the peak depend on timing, and captured output would count as memory.
-    monkeypatch.setattr("dws.bulk.plan.Plan.window", 1)
+    monkeypatch.setattr("dws.bulk.executor.Plan.window", 1)
     monkeypatch.setattr("click.echo", lambda *arguments, **options: None)
     # The first round imports the commands' modules.
     _, few, many = (peaks_of_commands(shared_cluster, Random(seed), it, tmp_path) for it in (1, 3, 9))

@@ -32,7 +32,7 @@ def run(client: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("dws.bulk.executor.balancer_time", AsyncMock(return_value=0.0))
     monkeypatch.setattr("dws.bulk.executor.log_period", AsyncMock())
     monkeypatch.setattr("dws.bulk.executor.log_if_possible", AsyncMock())
-    monkeypatch.setattr("dws.bulk.plan.Plan.window", 1)
+    monkeypatch.setattr("dws.bulk.executor.Plan.window", 1)
     work = tmp_path / "work"
     work.mkdir()
     monkeypatch.chdir(work)

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from dws.doctor import diagnosis, release_survey
+from dws.doctor import diagnosis, tenancy_survey
 from dws.doctor.diagnosis import CpuBudget, Scan, Survey, carried_over
 from dws.doctor.rules.findings import notice, problem
 from dws.errors import TimedOut
@@ -75,8 +75,8 @@ def test_slow_search_for_sites_counts_against_the_budget(monkeypatch):
             clock.monotonic.return_value += 3.0
             yield [], position
 
-    monkeypatch.setattr(release_survey, "time", clock)
-    monkeypatch.setattr(release_survey, "search_sites", search)
+    monkeypatch.setattr(tenancy_survey, "time", clock)
+    monkeypatch.setattr(tenancy_survey, "search_sites", search)
     monkeypatch.setattr(CpuBudget, "charge", charge)
     for other in ("check_tenancy", "check_cluster"):
         monkeypatch.setattr(diagnosis, other, Mock(return_value=[]))

@@ -10,8 +10,8 @@ from random import Random
 import msgspec
 import pytest
 
-from dws.importing.iam_plan import Level, includes, limit_options, restrictions, translate
-from dws.importing.iam_policies import Rights, Rule, Statement
+from dws.importing.iam import Level, includes, limit_options, restrictions, translate
+from dws.importing.iam_export import Rights, Rule, Statement
 from dws.tenancy.records.restrictions import Right
 from tests.importing.iam_files import OBJECTS, READ, allow, deny, prefix_like
 

@@ -10,9 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import BadRequest
-from dws.importing.iam import KeyImport
+from dws.importing.iam import KeyImport, KeyPlanner
 from dws.importing.iam_export import read_export
-from dws.importing.iam_plan import KeyPlanner
 from dws.sdk.audited import RecordWrite, write_records
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig

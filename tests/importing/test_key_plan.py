@@ -21,7 +21,7 @@ from dws.importing.key_plan import (
 )
 from dws.importing.ledger import NOTHING, STAMP, Ledger, Stamp, hash_of
 from dws.importing.objects import is_wipe
-from dws.importing.source_versions import SourceVersion
+from dws.importing.source_documents import SourceVersion
 from dws.protocol.extras import TAGS, pack_extra, with_tags
 from dws.protocol.messages import ObjectLock, PageVersion, Record, Revision
 from dws.tenancy.records import LifecycleRule

@@ -8,9 +8,8 @@ import pytest
 
 from dws.backup.stores.interface import StoreError
 from dws.importing.source import Source
-from dws.importing.source_documents import ListingPage
+from dws.importing.source_documents import ListingPage, SourceVersion, Unreadable
 from dws.importing.source_listing import Api, SourceListing
-from dws.importing.source_versions import SourceVersion, Unreadable
 from tests.backup.s3_proxy import QUICK
 from tests.importing.provider_store import B2, R2, Store
 

@@ -16,7 +16,7 @@ from dws.importing.key_plan import AppliedRule
 from dws.importing.objects import Comparison, ObjectImport
 from dws.importing.source import Source, SourceBucket
 from dws.importing.source_content import SourceContent
-from dws.importing.source_versions import Unreadable
+from dws.importing.source_documents import Unreadable
 from dws.protocol.messages import Action, Step
 from dws.protocol.names import IMPORT_LEDGERS
 from dws.tenancy.records import LifecycleRule, LockSettings

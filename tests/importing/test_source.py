@@ -16,8 +16,7 @@ from dws.backup.stores.interface import StoreError, StoreUnavailable
 from dws.errors import NotFound
 from dws.importing import source_listing
 from dws.importing.source import Source, SourceBucket
-from dws.importing.source_documents import grouped_by_key, parse_page
-from dws.importing.source_versions import Labels, SourceVersion, Unreadable
+from dws.importing.source_documents import Labels, SourceVersion, Unreadable, grouped_by_key, parse_page
 from tests.backup.s3_proxy import QUICK, Proxy, error
 from tests.support.launcher.launch import shared
 from tests.support.minio_server import S3Server, minio_server

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.doctor.alerts.watching.tracker import Tracker
+from dws.doctor.alerts.watching.notifier import Tracker
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import HttpsOffer, Record

@@ -5,9 +5,9 @@ Only the blocks that hold the wanted content are downloaded.
 
 import sqlite3
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from functools import lru_cache, partial
 
 import msgspec
@@ -18,7 +18,7 @@ from msgspec import Raw
 from dws.backup.base.buffers import CHUNK_MAX_BYTES, own_buffers
 from dws.backup.base.interface import BackupReader, Backups
 from dws.backup.base.manifest import BackupEntry, BackupFooter, Dispute
-from dws.backup.encrypted.keys import RecoveryKey
+from dws.backup.encrypted.keys import RecoveryKey, WriteKey
 from dws.backup.encrypted.layout import (
     BASELINE,
     DISPUTE,
@@ -34,12 +34,14 @@ from dws.backup.encrypted.layout import (
 )
 from dws.backup.encrypted.lists import count_unshared
 from dws.backup.encrypted.metadata import MetadataStore
-from dws.backup.encrypted.parallel import THREADS, run_ahead
-from dws.backup.encrypted.scratch import Rows, Table
+from dws.backup.encrypted.parallel import THREADS, request_pool, run_ahead
+from dws.backup.encrypted.scratch import Rows, Table, scratch_database
 from dws.backup.stores.interface import Store
 from dws.errors import ConfigError, IntegrityError
 from dws.primitives.grouping import grouped
+from dws.protocol.names import RESERVED_PREFIX
 from dws.tenancy.history import folder_of
+from dws.tenancy.records import ROOT
 
 
 class EncryptedBackups(Backups):
@@ -266,3 +268,26 @@ def _adjacent(blocks: Iterable[Block]) -> list[list[Block]]:
             ranges.append([])
         ranges[-1].append(block)
     return ranges
+
+
+@contextmanager
+def reading(store: Store, key: RecoveryKey, prefixes: Sequence[str] = ()) -> Iterator[EncryptedReader]:
+    with closing(store), scratch_database() as database, request_pool() as pool:
+        yield EncryptedReader(store, key, database, pool, _needed_folders(prefixes))
+
+
+def _needed_folders(prefixes: Sequence[str]) -> set[str] | None:
+    """Return the top-level folders whose entries a restore of these prefixes needs, or None for all.
+
+    The configuration and the files in `/` are always among them, because they may protect any page.
+    """
+    always = {ROOT, folder_of(RESERVED_PREFIX)}
+    named = {folder_of(prefix.rstrip("/") + "/") for prefix in prefixes}
+    return named | always if named and named.isdisjoint(always) else None
+
+
+@contextmanager
+def inspecting(store: Store, key: WriteKey) -> Iterator[EncryptedBackups]:
+    """Open only the manifests, which needs neither the recovery key nor the writer's lock."""
+    with closing(store), scratch_database() as database, request_pool() as pool:
+        yield EncryptedBackups(MetadataStore(store, key), database, pool)

@@ -4,7 +4,7 @@ import random
 import sqlite3
 from collections.abc import Iterable, Iterator, Set
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import BinaryIO, Final, cast
 
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dws.backup.base.interface import BackupRunning, BackupWriter, Download, Reporter, SideChecks
 from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
+from dws.backup.encrypted.keys import WriteKey
 from dws.backup.encrypted.layout import (
     BASELINE,
     DISPUTE,
@@ -37,13 +38,19 @@ from dws.backup.encrypted.lists import ListWriter, PreviousManifest, reusable_li
 from dws.backup.encrypted.lock import WriterLock
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.packer import ContentStream, Packer
-from dws.backup.encrypted.parallel import run_ahead
+from dws.backup.encrypted.parallel import request_pool, run_ahead
 from dws.backup.encrypted.reader import EncryptedBackups
-from dws.backup.encrypted.scratch import PackUsage, Rows, uses_of
-from dws.backup.stores.interface import DefaultRetention, Store, StoreError, StoreFull, StoreUnavailable
-from dws.backup.stores.survey import survey
+from dws.backup.encrypted.scratch import PackUsage, Rows, scratch_database, uses_of
+from dws.backup.stores.interface import (
+    DefaultRetention,
+    Store,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+    survey,
+)
 from dws.client.download import Page
-from dws.errors import IntegrityError
+from dws.errors import ConfigError, IntegrityError
 from dws.protocol.limits import MIB
 from dws.protocol.names import name_error
 from dws.sdk.client import Client
@@ -457,3 +464,31 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
 
 def _needed_by(snapshots: Iterable[Snapshot]) -> set[str]:
     return {name for snapshot in snapshots for name in (*snapshot.lists, *snapshot.packs)}
+
+
+@contextmanager
+def writing(store: Store, key: WriteKey, *, only_prunes: bool = False) -> Iterator[EncryptedWriter]:
+    metadata = MetadataStore(store, key)
+    with closing(store):
+        _check_ours(metadata)
+        with (
+            WriterLock(metadata, only_prunes=only_prunes) as lock,
+            scratch_database() as database,
+            request_pool() as pool,
+        ):
+            yield EncryptedWriter(metadata, lock, database, pool)
+
+
+def _check_ours(metadata: MetadataStore) -> None:
+    """Raise DwsError if the store has backups for another key, or has no backups but other files."""
+    store = metadata.store
+    if snapshots := [each.name for each in store.list(SNAPSHOTS) if is_object(each.name)]:
+        remedy = "use another prefix or directory, or `dws backup-key --existing --replace` with that key"
+        metadata.check_key(snapshots, remedy)
+    else:
+        for name, size_bytes, _ in store.list():
+            if size_bytes and not (is_object(name) or is_leftover(name)):  # a folder marker is empty
+                raise ConfigError(
+                    f"{store.location} is not empty and has no encrypted backups (it has {name!r});"
+                    " use a new or empty prefix or directory"
+                )

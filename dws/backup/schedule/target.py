@@ -18,7 +18,7 @@ from dws.backup.ancestry.standing import Standing, standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter, Reporter
 from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up
-from dws.backup.encrypted.opening import inspecting
+from dws.backup.encrypted.reader import inspecting
 from dws.backup.key_record import load_write_key
 from dws.backup.results import last_scheduled_backup
 from dws.backup.stores.s3 import S3Store

@@ -9,8 +9,14 @@ from typing import Final
 
 from dws.backup.stores.interface import DefaultRetention, Lifecycle, LockSettings, StoredObject, StoreError
 from dws.backup.stores.s3_access import S3Access, S3Location
-from dws.backup.stores.s3_client import Document, RetryPolicy, S3Client, content_md5
-from dws.backup.stores.s3_failures import NoSuchSetting, NotSupported
+from dws.backup.stores.s3_client import (
+    Document,
+    NoSuchSetting,
+    NotSupported,
+    RetryPolicy,
+    S3Client,
+    content_md5,
+)
 from dws.errors import ConfigError, IntegrityError
 
 #: S3's limit for one page of a listing, and for one bulk deletion.

@@ -9,8 +9,8 @@ from itertools import chain
 
 from dws.access.exposure import Stage, can_protect
 from dws.bulk.edits import AnyEdit, Copy, Remove, Revise
+from dws.bulk.executor import EditPlan
 from dws.bulk.moves.rules import Move, is_outdated_copy
-from dws.bulk.plan import EditPlan
 from dws.bulk.review import NewGuards
 from dws.errors import Conflict
 from dws.protocol.messages import ABSENT, Action, PageStat, Record

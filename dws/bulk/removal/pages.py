@@ -6,8 +6,8 @@ from typing import Final
 
 from dws.access.exposure import Stage
 from dws.bulk.edits import Remove, Schedule, usual_stage
+from dws.bulk.executor import EditPlan, Stages
 from dws.bulk.periods import Period
-from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.protocol.messages import Record
 from dws.protocol.names import MULTIPART_UPLOADS

@@ -11,8 +11,7 @@ from typing import Final
 
 from dws.access.exposure import Stage
 from dws.bulk.edits import Revise, usual_stage
-from dws.bulk.executor import execute
-from dws.bulk.plan import EditPlan, Stages
+from dws.bulk.executor import EditPlan, Stages, execute
 from dws.bulk.removal.pages import names_in, removals_of
 from dws.bulk.removal.plan import RemovalPlan, Target
 from dws.bulk.removal.survey import pages_in, s3_versions_in

@@ -12,8 +12,7 @@ from dws.access.exposure import Stage, can_protect
 from dws.access.readers import Reach
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit
-from dws.bulk.executor import execute
-from dws.bulk.plan import EditPlan, Stages
+from dws.bulk.executor import EditPlan, Stages, execute
 from dws.bulk.record import BulkChange
 from dws.bulk.review import ALLOW_UNSEEN, NewGuards, Review
 from dws.bulk.undo.guards import unreviewed_files

@@ -17,8 +17,16 @@ from apprise import AppriseAsset, NotifyBase, NotifyFormat, NotifyType, Persiste
 
 from dws.doctor.alerts.failures import SILENCE_MAX_S, cause_of, http_failure, without_secrets
 from dws.doctor.alerts.messages import Message, Outcome
-from dws.doctor.alerts.rendering import CHAT_MAX_BYTES, as_chat_html, as_html, subject_of, text_of
-from dws.doctor.alerts.services import SERVICES, Service, service_scheme
+from dws.doctor.alerts.rendering import (
+    CHAT_MAX_BYTES,
+    SERVICES,
+    Service,
+    as_chat_html,
+    as_html,
+    service_scheme,
+    subject_of,
+    text_of,
+)
 from dws.errors import ConfigError
 
 #: The options that neither name a file nor change the markup, retries or storage. All others are refused,

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from dws.doctor.alerts.messages import Message, Outcome
-from dws.doctor.alerts.services import service_scheme
+from dws.doctor.alerts.rendering import service_scheme
 from dws.runtime.files.memory_file import memory_file
 from dws.runtime.processes import ChildProcess
 

@@ -19,8 +19,7 @@ import msgspec
 from dws import __version__
 from dws.doctor.alerts.failures import SILENCE_MAX_S, cause_of, http_failure
 from dws.doctor.alerts.messages import Message, Outcome
-from dws.doctor.alerts.rendering import json_of
-from dws.doctor.alerts.services import service_scheme
+from dws.doctor.alerts.rendering import json_of, service_scheme
 from patterns.zeromq.lifeline import tie
 
 #: Apprise reads a response whole, however long it is. The threads' stacks count towards this limit.

@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 import idna
 
 from dws.auth.sending import check_encrypted
-from dws.doctor.alerts.services import SERVICES, service_scheme
+from dws.doctor.alerts.rendering import SERVICES, service_scheme
 from dws.errors import ConfigError, TimedOut
 from dws.primitives.pasted import unquoted
 from dws.runtime.processes import node_environment

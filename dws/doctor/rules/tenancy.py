@@ -1,9 +1,9 @@
-"""The `dws doctor` rules for buckets, access keys, domains, reserved prefixes and certificates.
+"""The `dws doctor` rules for buckets, access keys, domains, proxies, reserved prefixes and certificates.
 
 Their findings are notices. The cluster works as it was configured, and scripts that wait for a healthy
 cluster, as during an update, must not wait for a customer's full bucket or DNS record. Only an expired
-certificate and an unreadable setting are problems, because a site that used to work is then down. So is a
-domain that publishes an app's private data.
+certificate, an unreadable setting and a proxy without a healthy upstream are problems, because a site that
+used to work is then down. So is a domain that publishes an app's private data.
 """
 
 import shlex
@@ -22,16 +22,18 @@ from dws.logs.entries import Entry, RequestEntry
 from dws.logs.query import LIMIT_MAX, Query
 from dws.primitives.plurals import names_text
 from dws.primitives.printable import shell_word
-from dws.protocol.messages import ClusterStatus, Record, SpaceUse
+from dws.protocol.messages import DOWN, FORBIDDEN, ClusterStatus, Record, SpaceUse
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
 from dws.protocol.public_names import is_reserved_host
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
 from dws.protocol.urls import is_rules_file
+from dws.routing.rules import RuleProxy, rule_proxies
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.records import AccessKey, Bucket, Domain
+from dws.tenancy.proxy_health import ProxyInfo, UpstreamInfo, proxy_info, proxy_infos
+from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy
 from dws.tenancy.space import breakdown_text, quota_remedy
 
 #: The quota that an older release's `dws restore` leaves on a bucket if it is interrupted.
@@ -304,3 +306,37 @@ def app_bucket_findings(
         f" for everyone, run `dws bucket set {shlex.quote(bucket)} --public`"
     )
     yield (problem if key and not is_site else notice)("app-bucket-published", domain.host, text, remedy)
+
+
+def proxy_findings(config: ClusterConfig, status: ClusterStatus) -> Iterator[Finding]:
+    """Yield a problem for each proxy that some gateway cannot serve, and notices for lesser faults."""
+    of_rules = (proxy_info(it, status) for it in rule_proxies(config.domains.values()))
+    for info in (*proxy_infos(config, status), *{it.name: it for it in of_rules}.values()):
+        if failing := [it for it in info.upstreams if it.state in (DOWN, FORBIDDEN)]:
+            yield _unhealthy(info, failing)
+    for proxy in config.in_use(Proxy):
+        if proxy.host not in config.proxies:
+            text = f"the proxy has no effect, because its domain {proxy.host} was removed or replaced"
+            add = shlex.join(["dws", "proxy", "add", proxy.name, *(it.url for it in proxy.upstreams)])
+            remedy = f"add it again with `{add}`, or remove it: dws proxy rm {shlex.quote(proxy.name)}"
+            yield notice("proxy-unused", proxy.name, text, remedy)
+
+
+def _unhealthy(info: ProxyInfo, failing: list[UpstreamInfo]) -> Finding:
+    causes = "; ".join(f"{it.upstream.label} ({it.text or it.state})" for it in failing)
+    change = f"dws proxy set {shlex.quote(info.name)} UPSTREAM"
+    if isinstance(info.proxy, RuleProxy):
+        change = f"change the rule of {info.proxy.host}, and run `dws apply`"
+    if all(it.state == FORBIDDEN for it in failing):
+        remedy = f"dws refuses that address, so give the application's own: {change}"
+    else:
+        remedy = (
+            "check that the application runs and that the gateways can reach it; it is used again as soon as"
+            f" it responds. If it has moved: {change}"
+        )
+    if not info.is_down:
+        text = f"the proxy cannot use {len(failing)} of its {len(info.upstreams)} upstreams: {causes}"
+        return notice("proxy-degraded", info.name, text, remedy)
+    gateways = f"gateway{'s' * (len(info.down_at) > 1)} {', '.join(sorted(info.down_at))}"
+    text = f"the proxy has no healthy upstream, so its requests fail at the {gateways}: {causes}"
+    return problem("proxy-down", info.name, text, remedy)

@@ -13,7 +13,7 @@ from dws.backup.archive import writable
 from dws.backup.base import interface
 from dws.backup.base.manifest import Position
 from dws.backup.base.retention import Retention
-from dws.backup.encrypted.opening import writing
+from dws.backup.encrypted.writer import writing
 from dws.backup.recovery.plan import _cluster_keys
 from dws.errors import Conflict
 from tests.backup.memory_store import KEY, MemoryStore, back_up

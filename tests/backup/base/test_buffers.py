@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from dws.backup.base import buffers
 from dws.backup.base.buffers import CHUNK_MAX_BYTES
-from dws.backup.encrypted.opening import reading, writing
+from dws.backup.encrypted.reader import reading
+from dws.backup.encrypted.writer import writing
 from dws.backup.stores.directory import DirectoryStore
 from dws.protocol.limits import GIB, MIB
 from dws.runtime.memory_budget import budget_for

@@ -11,7 +11,8 @@ from dws.backup.base.buffers import own_buffers
 from dws.backup.base.retention import Retention
 from dws.backup.encrypted import lists, packer, reader
 from dws.backup.encrypted.keys import RecoveryKey
-from dws.backup.encrypted.opening import reading, writing
+from dws.backup.encrypted.reader import reading
+from dws.backup.encrypted.writer import writing
 from dws.backup.stores.interface import DefaultRetention, StoreError
 from dws.backup.verify import find_damage
 from dws.errors import ConfigError, IntegrityError, NotAllowed

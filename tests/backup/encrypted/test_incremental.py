@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from dws.backup import baseline
 from dws.backup.archive import writable
 from dws.backup.encrypted import lists
-from dws.backup.encrypted.opening import reading, writing
+from dws.backup.encrypted.reader import reading
+from dws.backup.encrypted.writer import writing
 from dws.errors import IntegrityError
 from dws.primitives.grouping import grouped
 from tests.backup.memory_store import KEY, MemoryStore, Warnings, back_up, entry_of, restored

@@ -12,7 +12,7 @@ from dws.backup.create import prune
 from dws.backup.encrypted import lock
 from dws.backup.encrypted.layout import LOCKS, new_name
 from dws.backup.encrypted.metadata import MetadataStore
-from dws.backup.encrypted.opening import writing
+from dws.backup.encrypted.writer import writing
 from dws.backup.stores.interface import StoreFull
 from tests.backup.memory_store import KEY, MemoryStore, Warnings, back_up, backups_in, restored, stage
 

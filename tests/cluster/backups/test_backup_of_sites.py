@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from dws import Client
 from dws.backup.archive import Archive
-from dws.deploy.completeness import check_site
+from dws.deploy.blobs import check_site
 from dws.deploy.deploy import ClientLink, Deploy
 from dws.deploy.store import TakeTurn
 from dws.hazards import Consent

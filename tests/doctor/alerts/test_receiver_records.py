@@ -8,8 +8,7 @@ from dws.auth.keys import ClusterKeys
 from dws.auth.sealing import seal
 from dws.doctor.alerts.control import url_of
 from dws.doctor.alerts.messages import AlertState, Delivery
-from dws.doctor.alerts.receivers import info_of, receivers_of
-from dws.doctor.rules.alerts import receiver_findings
+from dws.doctor.alerts.receivers import info_of, receiver_findings, receivers_of
 from dws.errors import IntegrityError
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record

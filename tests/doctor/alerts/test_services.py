@@ -12,8 +12,15 @@ import requests
 from apprise import URLBase
 
 from dws.doctor.alerts.apprise_client import notify
-from dws.doctor.alerts.rendering import as_chat_html, as_code_block, as_html, as_paragraphs, as_plain
-from dws.doctor.alerts.services import SERVICES, service_scheme
+from dws.doctor.alerts.rendering import (
+    SERVICES,
+    as_chat_html,
+    as_code_block,
+    as_html,
+    as_paragraphs,
+    as_plain,
+    service_scheme,
+)
 from dws.doctor.alerts.urls import masked
 from tests.doctor.alerts.samples import MARKUP, PROBLEM
 

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.doctor.alerts.watching.tracker import Tracker
-from dws.doctor.rules.proxies import proxy_findings
+from dws.doctor.alerts.watching.notifier import Tracker
+from dws.doctor.rules.tenancy import proxy_findings
 from dws.protocol.messages import FrontEndStatus, ProxyReport, UpstreamReport
 from dws.routing.rules import rule_proxies
 from dws.tenancy.config import ClusterConfig

@@ -17,8 +17,7 @@ from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.control import read_state, remove_duplicates, url_of
 from dws.doctor.alerts.courier import Courier
 from dws.doctor.alerts.messages import AlertState, Message, Outcome
-from dws.doctor.alerts.watching.notifier import Notifier
-from dws.doctor.alerts.watching.tracker import CHECK_FAILED, LASTING_S, Tracker
+from dws.doctor.alerts.watching.notifier import CHECK_FAILED, LASTING_S, Notifier, Tracker
 from dws.doctor.rules.findings import problem
 from dws.errors import DwsError, IntegrityError
 from dws.host.agent.output import FailureLog

@@ -7,8 +7,7 @@ import msgspec
 import pytest
 
 from dws.doctor.alerts.messages import Alert, AlertState, Message, Outcome, decode_state
-from dws.doctor.alerts.watching.notifier import REMINDER_S, Notifier
-from dws.doctor.alerts.watching.tracker import Situation
+from dws.doctor.alerts.watching.notifier import REMINDER_S, Notifier, Situation
 from dws.tenancy.records.alerts import Receiver
 
 HOOK, MAIL, BEAT = Receiver("hook", "", b""), Receiver("mail", "", b""), Receiver("beat", "", b"", True)

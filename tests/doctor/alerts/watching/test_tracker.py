@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from dws.doctor.alerts.messages import Alert
-from dws.doctor.alerts.watching.tracker import PER_CODE_MAX, Tracker
+from dws.doctor.alerts.watching.notifier import PER_CODE_MAX, Tracker
 from dws.doctor.rules.findings import notice, problem
 
 
