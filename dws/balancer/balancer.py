@@ -37,7 +37,7 @@ from dws.balancer.core.events import (
 )
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.core.versions import VersionCounter
-from dws.balancer.ha.comparison import SumComparison
+from dws.balancer.ha.followers import SumComparison
 from dws.balancer.history.background import BackgroundWriter, Purging
 from dws.balancer.history.leftovers import EndedUploads, OldReleases
 from dws.balancer.history.lifecycle import Lifecycle
@@ -56,20 +56,18 @@ from dws.balancer.replication.erasure import Erasures, WipeStep
 from dws.balancer.replication.garbage import GarbageCollector, VersionClaims
 from dws.balancer.replication.hot_pages import Demand, HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
-from dws.balancer.replication.misplaced import MisplacedReplicas
 from dws.balancer.replication.over_replicated import Proof, SurplusReplicas
-from dws.balancer.replication.rebalance import Rebalancer
+from dws.balancer.replication.rebalance import MisplacedReplicas, Rebalancer
 from dws.balancer.replication.repair import Repair, SecondLook
 from dws.balancer.replication.under_replicated import HotPages
 from dws.balancer.requests.batches import Batches
-from dws.balancer.requests.config_gate import config_refusal
+from dws.balancer.requests.config_gate import RemovalPruning, config_refusal
 from dws.balancer.requests.expiry import Expiry
-from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.leases import Leases
 from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
-from dws.balancer.requests.removal_pruning import RemovalPruning
+from dws.balancer.requests.quotas import HistoryLimit
 from dws.balancer.requests.report_validation import NO_ORDER, WRONG_BUCKET, ReportValidator
 from dws.balancer.requests.state_guard import StateGuard
 from dws.balancer.status import StatusReporter

@@ -18,15 +18,14 @@ from dws.balancer.recovery.closure import Closure
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
-from dws.balancer.replication.misplaced import MisplacedReplicas
 from dws.balancer.replication.over_replicated import SurplusReplicas
-from dws.balancer.replication.rebalance import Rebalancer
+from dws.balancer.replication.rebalance import MisplacedReplicas, Rebalancer
 from dws.balancer.replication.repair import Repair
 from dws.balancer.requests.batches import Batches
-from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
+from dws.balancer.requests.quotas import HistoryLimit
 from dws.balancer.requests.space_use import SpaceReporter
 from dws.catalog.catalog import Catalog
 from dws.catalog.entries import name_in

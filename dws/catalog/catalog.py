@@ -14,8 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from dws.catalog.confirmations import OUTDATED_ENTRY, check_confirmation, confirmed_reservations
-from dws.catalog.current_pages import CurrentPages
+from dws.catalog.current_pages import OUTDATED_ENTRY, CurrentPages, check_confirmation, confirmed_reservations
 from dws.catalog.entries import (
     Entry,
     PageEntry,

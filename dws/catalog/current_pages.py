@@ -1,15 +1,21 @@
-"""The table of current versions, by page name. Python sorts names by code point, as UTF-8 sorts by byte."""
+"""The table of current versions, by page name. Python sorts names by code point, as UTF-8 sorts by byte.
+
+Each entry that protects something has a second row: a rule file, an app's marker or a lock. After a lost or
+misdirected write, a disk block can hold an earlier version of its rows, with valid checksums. A full check
+finds that, but too late for a password or a lock. The *confirmation* of such an entry is its checksum in
+another table. The two rows are in different blocks, unless the catalog has very few pages.
+"""
 
 from collections.abc import Iterator
 from typing import Final
 
-from dws.catalog.confirmations import OUTDATED_ENTRY, RULE_SUFFIXES, check_confirmation, update_confirmation
-from dws.catalog.entries import Entry, decode_entry, decode_record_fields
-from dws.catalog.layout import PAGES, SITES, position_of
+from dws.catalog.entries import Entry, decode_entry, decode_record_fields, entry_checksum
+from dws.catalog.layout import CONFIRMATIONS, PAGES, SITES, position_of
 from dws.catalog.placement_groups import DiskPlacementGroups, MemberKind
-from dws.catalog.tables import DamagedCatalog, Tables, scan
+from dws.catalog.tables import DamagedCatalog, Rows, Tables, scan
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Record, encode
+from dws.protocol.names import RESERVATIONS_PREFIX
 from dws.protocol.releases import state_name
 
 #: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
@@ -19,6 +25,10 @@ SITE_STATE: Final = state_name("")
 _LISTED_ROWS: Final = 100
 #: The memory of a cached entry's Python objects, without their content.
 _OBJECTS_BYTES: Final = 600
+
+#: This list is part of the catalog's format: adding a suffix would make existing catalogs look damaged.
+RULE_SUFFIXES: Final = ("/_headers", "/_redirects", "/netlify.toml", state_name(""))
+OUTDATED_ENTRY: Final = "the catalog is damaged: an entry is outdated or missing"
 
 
 class _Cache(dict[str, Entry | None]):
@@ -63,7 +73,7 @@ class CurrentPages:
 
     def put(self, name: str, old: Entry | None, entry: Entry | None) -> None:
         """Replace the entry `old` of a page. None stands for a page that does not exist."""
-        update_confirmation(self._tables, name, old, entry)
+        _update_confirmation(self._tables, name, old, entry)
         raw = None if entry is None else encode(entry)
         self._tables.put(PAGES + name.encode(), raw)
         self._cache.keep(name, entry, raw)
@@ -112,3 +122,29 @@ def name_range(prefix: str, after: str) -> tuple[bytes, bytes]:
     # A NUL follows the name in the keys of a history, and UTF-8 never has the byte 255.
     start = max(prefix.encode(), after.partition("\0")[0].encode() + b"\1")
     return start, start if "\0" in prefix else prefix.encode() + b"\xff"
+
+
+def _update_confirmation(tables: Tables, name: str, old: Entry | None, new: Entry | None) -> None:
+    """Record that the current entry of a page has changed."""
+    if (confirmation := _confirmation_of(name, new)) or (old and _confirmation_of(name, old)):
+        tables.put(CONFIRMATIONS + name.encode(), confirmation)
+
+
+def check_confirmation(rows: Rows, name: str, entry: Entry | None) -> None:
+    """Raise DamagedCatalog unless `entry` (None for a missing page) matches its stored confirmation."""
+    if rows.get(CONFIRMATIONS + name.encode()) != _confirmation_of(name, entry):
+        raise DamagedCatalog(OUTDATED_ENTRY)
+
+
+def confirmed_reservations(rows: Rows) -> set[str]:
+    """Return the names of the apps' markers."""
+    return {key[1:].decode() for key, _ in scan(rows, CONFIRMATIONS + RESERVATIONS_PREFIX.encode())}
+
+
+def _confirmation_of(name: str, entry: Entry | None) -> bytes | None:
+    if entry is None:
+        return None
+    is_locked = entry.stored_revision is not None and entry.stored_revision.lock is not None
+    if is_locked or name.endswith(RULE_SUFFIXES) or name.startswith(RESERVATIONS_PREFIX):
+        return entry_checksum(name, entry).to_bytes(4)
+    return None

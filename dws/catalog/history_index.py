@@ -8,8 +8,7 @@ from itertools import islice
 from struct import Struct as Layout
 from typing import Final
 
-from dws.catalog.confirmations import OUTDATED_ENTRY
-from dws.catalog.current_pages import name_range
+from dws.catalog.current_pages import OUTDATED_ENTRY, name_range
 from dws.catalog.entries import Entry, decode_entry, entry_checksum
 from dws.catalog.layout import (
     DROPPED,

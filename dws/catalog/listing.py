@@ -15,8 +15,7 @@ from math import inf
 from typing import Final
 
 from dws.catalog.catalog import Catalog
-from dws.catalog.confirmations import OUTDATED_ENTRY
-from dws.catalog.current_pages import AFTER_FOLDER, SITE_STATE
+from dws.catalog.current_pages import AFTER_FOLDER, OUTDATED_ENTRY, SITE_STATE
 from dws.catalog.tables import DamagedCatalog
 from dws.catalog.version_listing import list_versions
 from dws.protocol.effects import Answer, Effects

@@ -13,12 +13,12 @@ import lmdb
 
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.requests.catalog_room import NO_ROOM, Write, has_room
+from dws.catalog.disk.building import DiskSorter
 from dws.catalog.disk.catalog_rebuild import write_rebuilt
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.checks import is_small
 from dws.catalog.disk.copy_store import close_if_requested
 from dws.catalog.disk.findings import damage_in, recording_findings
-from dws.catalog.disk.sorter import DiskSorter
 from dws.errors import DwsError, Full
 from dws.nodes.balancer_node import (
     BalancerNode,
@@ -27,8 +27,7 @@ from dws.nodes.balancer_node import (
     make_balancer,
     release_closed_node,
 )
-from dws.nodes.catalog.scrubber import ArchiveUpkeep
-from dws.nodes.catalog.self_repair import repair_if_damaged
+from dws.nodes.catalog.scrubber import ArchiveUpkeep, repair_if_damaged
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.decision_log import LocalLog

@@ -26,7 +26,7 @@ from dws.catalog.disk.shared_catalog_store import REPLACED_NAME, SharedLmdbCatal
 from dws.catalog.footprint import decision_footprint
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
-from dws.nodes.catalog.self_repair import repair_if_damaged
+from dws.nodes.catalog.scrubber import repair_if_damaged
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_snapshots import fetch_catalog
 from dws.nodes.decision_log import Handle, Used
@@ -35,7 +35,7 @@ from dws.nodes.shared_log import SharedLog, lease_clock
 from dws.protocol.messages import ALIVE, encode
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.etcd.store import Etcd
-from dws.stores.etcd.watch import MemberWatch
+from dws.stores.etcd.survey import MemberWatch
 from dws.stores.interface import LogEntry
 from dws.stores.shared_log import Put, ReadRange, SharedStore, Transaction
 from patterns.address import Address

@@ -43,7 +43,7 @@ from dws.balancer.retired import Retired
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.checks import is_small
 from dws.nodes.bad_frames import refuse
-from dws.nodes.catalog.event_gate import Message
+from dws.nodes.catalog.read_ahead import Message
 from dws.nodes.catalog.scrubber import ArchiveUpkeep, CatalogScrubber
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_sharing import CatalogSharing

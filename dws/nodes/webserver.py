@@ -53,8 +53,7 @@ from dws.runtime.files.store_directory import RESERVE_NAME, STORE_NAME, ReadOnly
 from dws.runtime.heap import HeapTrimmer
 from dws.runtime.local_socket import bind_local, can_accept, remove_sockets
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
-from dws.stores.pages.background_check import BackgroundCheck
-from dws.stores.pages.consistency_check import walk
+from dws.stores.pages.consistency_check import BackgroundCheck, walk
 from dws.stores.pages.disk_reads import read_from_disks
 from dws.stores.pages.lifecycle import StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
@@ -86,10 +85,10 @@ from dws.webserver.events import (
     unanswered,
 )
 from dws.webserver.integrity import Inspection, JobsRead
+from dws.webserver.load_stats import SavedTraffic, TrafficHistory
 from dws.webserver.registration import Endpoints
 from dws.webserver.space_trend import Sample, growth_bytes_s, is_due, with_sample
 from dws.webserver.staging import error_reply
-from dws.webserver.traffic_history import SavedTraffic, TrafficHistory
 from dws.webserver.webserver import WebServer
 from patterns.address import Address, is_ip, plain_host
 from patterns.errors import RemoteError

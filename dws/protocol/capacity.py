@@ -3,6 +3,9 @@
 Uploads may use all free space. Its last part, the *headroom*, is closed to repair and to buckets with a large
 history, so that neither stops other uploads. The balancer enforces these rules, and the hosts' coordinator,
 `dws host ls` and `dws doctor` predict their results from a status.
+
+Control records are the small pages that revoke a key, close a bucket or roll back a site. They must be
+writable in an emergency, so they need only one web server and may use its reserved space.
 """
 
 from collections.abc import Iterable
@@ -10,8 +13,10 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.protocol.limits import BATCH_MAX_BYTES, GIB
+from dws.protocol.limits import BATCH_MAX_BYTES, GIB, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import ALIVE, CONTESTED, DEAD, JOINING, SUSPECT, ClusterStatus, ServerStatus
+from dws.protocol.names import ACME_PREFIX, AUDIT_PREFIX, CONFIG_PREFIX, LOCKS
+from dws.protocol.releases import state_name
 
 #: A server is low on space below this fraction of its size, which is well before the headroom begins.
 _LOW_SHARE: Final = 0.2
@@ -22,6 +27,11 @@ _HEADROOM_MAX_BYTES: Final = 20 * GIB
 FREE_SHARE: Final = 0.05
 #: Repair may use this fraction of the remaining headroom if that completes it, as for a few damaged pages.
 _SMALL_REPAIR_SHARE: Final = 0.1
+
+_FOLDERS: Final = (CONFIG_PREFIX, AUDIT_PREFIX, ACME_PREFIX)
+_ENDINGS: Final = (*LOCKS, state_name(""))
+#: An upper estimate of what a page adds to a store's log and index.
+_RECORD_BYTES: Final = 4 * KIB
 
 
 class Space(Struct, frozen=True):
@@ -171,3 +181,13 @@ def is_emptied(server: ServerStatus) -> bool:
     """
     compared = bool(server.incarnation) and server.state not in (JOINING, CONTESTED)
     return server.draining and compared and not server.to_move
+
+
+def is_control_record(name: str, size_bytes: int) -> bool:
+    """Return True for the configuration, its logs, and the state and locks of a site, if they are small."""
+    return (name.startswith(_FOLDERS) or name.endswith(_ENDINGS)) and 0 <= size_bytes <= INLINE_MAX_BYTES
+
+
+def reserve_cost(size_bytes: int, packed_extra: bytes) -> int:
+    """Return the bytes of reserved space that a control record is charged."""
+    return size_bytes + len(packed_extra) + _RECORD_BYTES

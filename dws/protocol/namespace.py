@@ -132,3 +132,12 @@ def check_changeable(name: str, kinds: Kinds = DATA - RELEASES) -> None:
 
 def _reserved_folder(name: str) -> str:
     return next(filter(name.startswith, _RESERVED_FOLDERS), "")
+
+
+def erasure_covers(target: str, name: str) -> bool:
+    """Return True if erasing a page or folder includes the deleted versions of the page `name`.
+
+    Every erasure includes the deleted parts of multipart uploads, whose names do not reveal their page.
+    The balancer and the web servers must agree on this rule.
+    """
+    return name == target or name.startswith(target.removesuffix("/") + "/") or kind_of(name) is Kind.UPLOAD

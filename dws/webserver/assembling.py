@@ -52,9 +52,8 @@ from dws.protocol.names import format_version
 from dws.protocol.roles import NODE
 from dws.stores.interface import OpResult, PageStore
 from dws.webserver.effects import Report, Write, discard
-from dws.webserver.linking import Linking, linking_to
 from dws.webserver.span_reading import Piece, SpanLoad, SpanOrigin, SpanQuestion, SpanReading
-from dws.webserver.staging import Staging, Uploads, error_reply
+from dws.webserver.staging import Linking, Staging, Uploads, error_reply, linking_to
 from patterns.line import Line
 
 #: Concurrent assemblies per server, each with up to 16 chunks in memory. Further requests get `try-again`.

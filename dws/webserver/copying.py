@@ -32,8 +32,8 @@ from dws.protocol.messages import (
 from dws.protocol.page_reading import PageReading, WrongBytes
 from dws.stores.interface import Blob, OpResult, PageStore, StoreBatch, WriteStaged
 from dws.webserver.effects import AskPeer, Report, Write, discard
-from dws.webserver.linking import Linking, linking_to
 from dws.webserver.registration import REPORT_TIMEOUT_S
+from dws.webserver.staging import Linking, linking_to
 from patterns.line import Line, Share
 
 #: The size limit for the pages in one Fetch, because readers at the source wait behind each reply.

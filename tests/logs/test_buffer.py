@@ -5,10 +5,9 @@ import msgspec
 import pytest
 
 from dws.host.link.messages import REPLY_MAX_BYTES
-from dws.logs.buffer import BUFFER_BYTES, LogBuffer
 from dws.logs.entries import Batch, Counts
 from dws.logs.query import LIMIT_MAX, Query
-from dws.logs.reading import LogRequest, merged
+from dws.logs.reading import BUFFER_BYTES, LogBuffer, LogRequest, merged
 from dws.logs.redaction import request_entry
 from tests.logs.samples import request, warning
 

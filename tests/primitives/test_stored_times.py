@@ -26,7 +26,7 @@ from dws.web.certificates.issuance import (
     needs_order,
 )
 from dws.web.server import server
-from dws.webserver.traffic_history import TrafficHistory
+from dws.webserver.load_stats import TrafficHistory
 
 NOW, YEARS_S = 1_800_000_000, 5 * 365 * 86_400
 HOST = "shop.test"

@@ -14,7 +14,7 @@ from dws.nodes.balancer import CatalogSpace
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import Action, Revise, Step
 from dws.runtime.files.atomic_files import write_atomic
-from dws.stores import shrinking
+from dws.stores import lmdb_space
 from dws.stores.interface import Decision, Remember
 from dws.stores.pages.consistency_check import look
 from loadgen.drill.disks import SmallDisk
@@ -127,7 +127,7 @@ def test_catalog_restarts_without_preallocation_and_its_write_waits_for_space(di
 
 
 def test_catalog_shrinks_on_a_disk_without_a_free_block(disk: SmallDisk, monkeypatch) -> None:
-    monkeypatch.setattr(shrinking, "SETTLE_S", 0)
+    monkeypatch.setattr(lmdb_space, "SETTLE_S", 0)
     with closing(LmdbCatalogStore(disk.directory / "catalog")) as store:
         store.commit([each for batch in range(1, 50) for each in upload(batch)], 1)
         store.commit([decision(50 + batch, removes=names(batch)) for batch in range(2, 50)], 1)

@@ -23,10 +23,10 @@ from dws.nodes.catalog import scrubber
 from dws.protocol.limits import KIB, MIB
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import SyncFailed, open_environment
-from dws.stores import shrinking
+from dws.stores import lmdb_space
+from dws.stores.lmdb_space import Preallocation, used_bytes
 from dws.stores.pages import page_index
 from dws.stores.pages.consistency_check import look
-from dws.stores.preallocation import Preallocation, used_bytes
 from tests.catalog.disk.decisions import decision, loaded, record
 from tests.stores.interruptions import deleted_files, failing
 from tests.stores.pages.samples import blob, content, dropping, storing
@@ -37,7 +37,7 @@ open_file = partial(open_environment, map_bytes=64 * MIB, databases=2, readahead
 
 @pytest.fixture(autouse=True)
 def small_gains(monkeypatch):
-    monkeypatch.setattr(shrinking, "_GAIN_MIN_BYTES", 128 * KIB)
+    monkeypatch.setattr(lmdb_space, "_GAIN_MIN_BYTES", 128 * KIB)
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +62,7 @@ class BareFile:
         environment = open_file(self.path)
         rows_in(environment)
         self.space = Preallocation(environment, 64 * KIB, 64 * KIB)
-        self.shrinker = shrinking.Shrinker(self.space, open_file, self._adopt, lambda: self.now)
+        self.shrinker = lmdb_space.Shrinker(self.space, open_file, self._adopt, lambda: self.now)
         self.write({(name, b"%03d" % number): bytes(3000) for name in NAMES for number in range(150)})
         self.write({row: None for row in self.rows if int(row[1]) % 15})
 
@@ -89,7 +89,7 @@ class BareFile:
 
 @pytest.fixture
 def file(tmp_path, monkeypatch):
-    monkeypatch.setattr(shrinking, "_STEP_S", 0)
+    monkeypatch.setattr(lmdb_space, "_STEP_S", 0)
     (directory := tmp_path / "live").mkdir()
     made = BareFile(directory)
     yield made
@@ -123,7 +123,7 @@ def test_crash_at_any_step_leaves_a_file_with_all_rows(file, tmp_path, monkeypat
         shutil.copytree(file.path.parent, left)
         with open_file(left / "file") as environment:
             assert rows_in(environment) == file.rows
-            shrinking.Shrinker(Preallocation(environment, 0, 0), open_file, print)
+            lmdb_space.Shrinker(Preallocation(environment, 0, 0), open_file, print)
         assert sorted(os.listdir(left)) == ["file", "file-lock"]
 
     monkeypatch.setattr(os, "replace", lambda *paths, replace=os.replace: (crash(), replace(*paths), crash()))
@@ -156,7 +156,7 @@ def test_file_is_not_replaced_while_another_process_checks_it(file):
 
 
 def test_failed_copy_is_deleted_and_made_again_later(file):
-    with failing(shrinking, "allocate", errno.EIO):
+    with failing(lmdb_space, "allocate", errno.EIO):
         file.step(2)
     file.step(10)
     assert not file.is_copying
@@ -185,8 +185,8 @@ def deleted_but_open(directory, pid="self"):
 
 
 def test_catalog_shrinks_with_its_second_copy_while_it_takes_writes(tmp_path, monkeypatch):
-    monkeypatch.setattr(shrinking, "SETTLE_S", 0)
-    monkeypatch.setattr(shrinking, "_PAUSE_S", 0)
+    monkeypatch.setattr(lmdb_space, "SETTLE_S", 0)
+    monkeypatch.setattr(lmdb_space, "_PAUSE_S", 0)
     monkeypatch.setattr(scrubber, "_GAIN_MIN_BYTES", 128 * KIB)
     names = [f"/{number:0900}" for number in range(600)]
     with closing(LmdbCatalogStore(tmp_path)) as store:
@@ -197,7 +197,7 @@ def test_catalog_shrinks_with_its_second_copy_while_it_takes_writes(tmp_path, mo
         old_bytes, view = used_bytes(store.file.environment), FileView(store.file)
         store.tidy(), store.tidy()
         with monkeypatch.context() as patched:
-            patched.setattr(shrinking, "_STEP_S", 0)
+            patched.setattr(lmdb_space, "_STEP_S", 0)
             while store._shrinker._copy._left:
                 with installation_lock(tmp_path, is_reader=True):
                     store.tidy()

@@ -7,8 +7,8 @@ import pytest
 from dws.nodes.webserver import FILE_NAME, SAVE_EVERY_S, TrafficFile
 from dws.protocol.messages import TRAFFIC_ROWS_MAX
 from dws.protocol.traffic import DAY_S, DAYS, INTERVAL_S, INTERVALS, by_period, traffic_query
-from dws.webserver import traffic_history
-from dws.webserver.traffic_history import TrafficHistory
+from dws.webserver import load_stats
+from dws.webserver.load_stats import TrafficHistory
 
 MIDNIGHT = 20_000 * DAY_S
 
@@ -63,7 +63,7 @@ def test_counting_continues_after_a_wrong_clock_is_corrected():
 
 
 def test_full_history_evicts_the_least_recently_visited_site(monkeypatch):
-    monkeypatch.setattr(traffic_history, "SITES_MAX", 2)
+    monkeypatch.setattr(load_stats, "SITES_MAX", 2)
     history = TrafficHistory()
     for site in ("/a/", "/b/", "/a/", "/c/"):
         visit(history, MIDNIGHT, site)

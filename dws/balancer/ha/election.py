@@ -28,8 +28,7 @@ from msgspec import Struct
 
 from dws import __version__
 from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
-from dws.balancer.ha.comparison import SumComparison
-from dws.balancer.ha.followers import AWAY_S, Followers
+from dws.balancer.ha.followers import AWAY_S, Followers, SumComparison
 from dws.balancer.ha.log import (
     ALIVE,
     BALANCERS,
@@ -39,10 +38,15 @@ from dws.balancer.ha.log import (
     GONE,
     LEADER,
     LOG,
+    LOST_LOG_REMEDY,
+    Appended,
     EntrySizes,
     FollowerStatus,
     Leader,
     LogIdentity,
+    LogRead,
+    LogReader,
+    LogWriter,
     ReservedIdentity,
     decode_follower_status,
     decode_leader,
@@ -54,8 +58,6 @@ from dws.balancer.ha.log import (
     sealed,
     status_key,
 )
-from dws.balancer.ha.log_reader import LOST_LOG_REMEDY, LogRead, LogReader
-from dws.balancer.ha.log_writer import Appended, LogWriter
 from dws.errors import TryAgain
 from dws.primitives.versions import old_peer_refusal
 from dws.protocol.effects import Effects, Log, Purpose

@@ -20,7 +20,7 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.ha.comparison import SumComparison
+from dws.balancer.ha.followers import SumComparison
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.catalog.catalog import Catalog

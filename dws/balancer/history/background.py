@@ -1,19 +1,27 @@
-"""Catalog changes that the balancer makes on its own, such as removing expired pages."""
+"""Catalog changes that the balancer makes on its own, such as removing expired pages.
 
-from collections.abc import Mapping, Sequence
-from itertools import islice
+Automatic expiry must not remove a guard, such as `_headers`, before the pages that it protects.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
+from dws.access.exposure import guarded_prefix, may_protect
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.planner import SAFE_PAGES, HistoryPlanner
 from dws.balancer.members.membership import Members
 from dws.catalog.catalog import Catalog
+from dws.catalog.current_pages import AFTER_FOLDER
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Action, Revision, Step
+from dws.protocol.names import site_of
+from dws.protocol.namespace import FILES, RELEASES, kind_of, unwanted_folder
+from dws.protocol.releases import state_name
 from dws.stores.interface import Decision, PageChange
 
 #: The most pages that a background task examines in one tick.
@@ -22,6 +30,12 @@ NAMES_PER_STEP: Final = 1_000
 #: The pause after a search that found nothing to purge.
 _IDLE_S: Final = 1.0
 _FOLDERS_PER_STEP: Final = 100
+
+#: The most guards that a background task may examine in one tick.
+GUARDS_PER_STEP: Final = 20
+_CHUNK: Final = 16
+_CHUNKS_MAX: Final = 64
+_PENDING_MAX: Final = 10_000
 
 
 class BackgroundWriter:
@@ -123,3 +137,38 @@ class Purging:
         if not any(folders):
             self._after = ""
         return due
+
+
+class Write(Protocol):
+    """A client's write that may still commit."""
+
+    @property
+    def changes(self) -> Iterator[str]: ...
+
+
+def is_guard_needed(guard: str, catalog: Catalog, writes: Collection[Write]) -> bool:
+    """Return True if a guard may protect a page that exists or is being written, or if that is unknown."""
+    if _protects_stored_page(guard, catalog):
+        return True
+    pending = list(islice(chain.from_iterable(batch.changes for batch in writes), _PENDING_MAX))
+    folder = guarded_prefix(guard)[:-1]
+    is_writing = any(name.startswith(folder) and may_protect(guard, name) for name in pending)
+    return is_writing or len(pending) == _PENDING_MAX
+
+
+def _protects_stored_page(guard: str, catalog: Catalog) -> bool:
+    def protects(name: str) -> bool:
+        # A site's state stands for all files of its releases.
+        page = state_name(site_of(name)) if kind_of(name) in RELEASES else name
+        return page in catalog.current and may_protect(guard, page)
+
+    prefix, after = guarded_prefix(guard), ""
+    for _ in range(_CHUNKS_MAX):
+        names, has_more = catalog.names_from(prefix, after, _CHUNK)
+        if any(map(protects, names)):
+            return True
+        if not has_more:
+            return protects(prefix[:-1])
+        internal = unwanted_folder(names[-1], FILES)
+        after = internal + AFTER_FOLDER if internal else names[-1]
+    return True

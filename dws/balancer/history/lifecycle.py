@@ -17,8 +17,13 @@ from msgspec.structs import replace
 
 from dws.access.exposure import guarded_prefix
 from dws.balancer.core.clock import Clock
-from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
-from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
+from dws.balancer.history.background import (
+    GUARDS_PER_STEP,
+    NAMES_PER_STEP,
+    BackgroundWriter,
+    Write,
+    is_guard_needed,
+)
 from dws.catalog.catalog import Catalog
 from dws.catalog.entries import Entry
 from dws.catalog.history_index import rank_of
@@ -132,7 +137,7 @@ class Lifecycle:
         listed = entries_of(self._catalog, name, LISTED)
         latest = next(listed)
         has_expired = latest.revision.is_current and _has_expired(name, latest, rule, at)
-        if has_expired and not (guarded_prefix(name) and is_needed(name, self._catalog, writes)):
+        if has_expired and not (guarded_prefix(name) and is_guard_needed(name, self._catalog, writes)):
             yield Step(Action.REMOVE, name)
         elif (second := next(listed, None)) is not None:
             if rule.expires_noncurrent:

@@ -16,7 +16,7 @@ from dws.balancer.history.deploy_claims import unreleased_files
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.catalog.catalog import Catalog
 from dws.catalog.tables import DamagedCatalog
-from dws.catalog.version_ids import claims_taken_id, identified
+from dws.catalog.version_listing import claims_taken_id, identified
 from dws.errors import DwsError, OverBound
 from dws.protocol.extras import with_tags, without_former_id
 from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode

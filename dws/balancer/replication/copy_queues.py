@@ -1,17 +1,61 @@
 """Queues of pages that are waiting to be copied, with rate limiting and throughput measurement."""
 
 from collections import deque
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.replication.group_scan import GroupScan
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import is_kept, name_in
+from dws.catalog.footprint import Footprint, Use
 from dws.catalog.placement_groups import GroupKey
+
+#: The most names per slice. Listing them takes a few milliseconds.
+SLICE_PAGES: Final = 2_048
 
 #: Rates are averaged over this many seconds, in one-second steps.
 _WINDOW_S: Final = 5
 #: The burst size of a rate limit, in seconds at the full rate.
 _SAVED_S: Final = 0.25
+
+
+class GroupScan:
+    """A cursor over a placement group. Pages may join or leave the group during the scan.
+
+    It lists the pages in slices, because listing millions at once would block lookups.
+    """
+
+    def __init__(self, catalog: Catalog, key: GroupKey) -> None:
+        self._catalog = catalog
+        self._key = key
+        self._cursor = b""
+        self._listed: list[str] = []
+        self._has_more = True
+
+    @property
+    def is_complete(self) -> bool:
+        return not (self._has_more or self._listed)
+
+    def next_slice(self) -> list[str]:
+        """Return the next catalog keys, the first one last. The list is empty only after the last slice."""
+        if not self._listed:
+            self.list_ahead()
+        keys, self._listed = self._listed[::-1], []
+        return keys
+
+    def list_ahead(self) -> None:
+        """List more of the next slice, and have its entries read while the current slice is in use."""
+        if not self._has_more or len(self._listed) == SLICE_PAGES:
+            return
+        remaining = self._catalog.groups.members(self._key, self._cursor)
+        members = list(islice(self._catalog.paced(remaining), SLICE_PAGES - len(self._listed)))
+        self._has_more = any(remaining)
+        if members:
+            self._cursor = members[-1].cursor
+        self._listed += [member.key for member in members]
+        use = Use.ALL if any(is_kept(it.key) for it in members) else Use.CURRENT
+        self._catalog.read_ahead(Footprint([(name_in(it.key), it.version) for it in members], use))
 
 
 class QueueItem(Struct):

@@ -21,9 +21,9 @@ from dws.catalog.catalog import Catalog
 from dws.catalog.inventory import StoredVersion
 from dws.errors import TryAgain
 from dws.protocol.effects import Answer, Effects, Purpose
-from dws.protocol.erasure import covers
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import DEAD, Dropped, Erase, ErasedServer, Erasing, Error, Wipe, Wiped
+from dws.protocol.namespace import erasure_covers
 
 _ERASURES_MAX: Final = 8
 #: An erasure gives up on a server that makes no progress for this long, and ends if its client is as silent.
@@ -176,7 +176,7 @@ class Erasures:
 
     def _may_go(self, work: _Work, name: str, version: int) -> bool:
         """Return True for a deleted version of the target. If it has to be spared, report it instead."""
-        if not covers(work.target, name) or self._garbage.is_wanted(name, version):
+        if not erasure_covers(work.target, name) or self._garbage.is_wanted(name, version):
             return False
         if is_spared := self._garbage.is_spared(work.server, name, version):
             work.note(_SPARED)

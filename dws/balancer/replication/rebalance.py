@@ -1,4 +1,4 @@
-"""Rebalancing: redistributes pages until all servers store about the same amount.
+"""Moves replicas that are badly placed, to even out the servers and to spread pages over failure domains.
 
 A page is never moved directly. When nothing else needs copying, it gets an extra replica on an emptier
 server. The excess replica is then deleted from the fullest server, after the others were verified. A page
@@ -7,6 +7,11 @@ deleted as usual.
 
 Each round plans, copies and deletes. Rebalancing stops after a round that brought little improvement, so it
 ends for any page sizes. Its state is kept in memory only and is lost when the balancer restarts.
+
+Replicas share a failure domain unnecessarily if their page was written while only one domain was available,
+or before servers had a `--place`. Such a page gets an extra replica in another domain, and one of the close
+replicas is then deleted as excess. No progress is stored: the affected pages are recomputed from the catalog
+periodically.
 """
 
 from typing import Final
@@ -16,8 +21,7 @@ from msgspec import Struct
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Pair, Partitions
-from dws.balancer.replication.copy_queues import Meter, QueueItem
-from dws.balancer.replication.group_scan import GroupScan
+from dws.balancer.replication.copy_queues import GroupScan, Meter, QueueItem
 from dws.balancer.replication.over_replicated import SurplusReplicas
 from dws.balancer.replication.repair import Repair
 from dws.balancer.replication.utilization import (
@@ -33,8 +37,9 @@ from dws.balancer.replication.utilization import (
 )
 from dws.catalog.catalog import Catalog
 from dws.catalog.placement_groups import GroupKey
+from dws.primitives.plurals import names_text
 from dws.protocol.effects import Answer, Effects, Log
-from dws.protocol.messages import Rebalance, RebalanceStatus, Rebalancing
+from dws.protocol.messages import Rebalance, RebalanceStatus, Rebalancing, SeparationStatus
 
 #: The cluster is balanced when every server is within this fraction of its target utilization.
 EVEN: Final = 0.03
@@ -46,6 +51,11 @@ _REVIEW_S: Final = 1.0
 _LOOK_MAX: Final = 2_000
 #: A plan is abandoned after this long without progress, since a server may be full or unreachable.
 _STALLED_S: Final = 10.0
+
+#: The interval between scans for pages whose replicas share a failure domain.
+_MISPLACED_REVIEW_S: Final = 2.0
+#: The maximum number of failure domains listed in a message.
+_NAMED_MAX: Final = 3
 
 
 class _Round(Struct):
@@ -252,3 +262,61 @@ class Rebalancer:
                     break
         names.extend(reversed(too_large))
         return found, looked
+
+
+class MisplacedReplicas:
+    def __init__(self, catalog: Catalog, members: Members, repair: Repair, now: float) -> None:
+        self._catalog = catalog
+        self._members = members
+        self._repair = repair
+        self._queue = repair.too_near
+        self._review_at = now
+
+    def tick(self, now: float) -> None:
+        if not self._repair.idle:
+            self._queue.pending = []
+        elif now >= self._review_at:
+            self._review_at = now + _MISPLACED_REVIEW_S
+            # Names that are already listed are used up first, so that they are not listed again.
+            listed = {item.key: item for item in self._queue.pending if item.names}
+            too_near = self._too_near(self._repair.replicas.counting)
+            self._queue.pending = [listed.get(key) or QueueItem(key) for key in too_near]
+
+    def _too_near(self, servers: frozenset[int]) -> list[GroupKey]:
+        """Return the groups of pages with enough replicas, but in fewer failure domains than possible."""
+        domains, replicas = self._members.domains, self._repair.replicas
+        if domains.is_flat:
+            return []
+        breadth, found = domains.breadth(servers), []
+        for key in self._catalog.groups:
+            wanted, holders = replicas.wanted(key.copies), replicas.counted(key.holders)
+            if len(holders) >= wanted and domains.is_too_near(holders, wanted, breadth):
+                found.append(key)
+        return found
+
+    def status(self, now: float) -> SeparationStatus:
+        """Return the progress of spreading replicas across failure domains."""
+        # Dead servers count as possible targets until they are drained or forgotten.
+        known = [server for server in self._members.by_id.values() if server.place and not server.draining]
+        groups = [self._catalog.groups[key] for key in self._too_near(frozenset(s.number for s in known))]
+        left_bytes = sum(group.size_bytes for group in groups)
+        meter = self._queue.meter
+        # With a low rate limit, a single job is a burst that would overstate the rate.
+        bytes_s = min(meter.rates(now)[1], float(self._queue.budget.bytes_s))
+        away = {server.place for server in known} - {server.place for server in known if server.counts}
+        return SeparationStatus(
+            too_near=sum(group.pages for group in groups),
+            too_near_bytes=left_bytes,
+            copied=meter.pages,
+            copied_bytes=meter.size_bytes,
+            bytes_s=bytes_s,
+            left_s=left_bytes / bytes_s if bytes_s else -1.0,
+            text=self._waiting_reason(sorted(away)) if groups and not self._queue.jobs else "",
+        )
+
+    def _waiting_reason(self, away: list[str]) -> str:
+        if not self._repair.idle:
+            return "files with too few copies are repaired first"
+        if self._queue.pending:
+            return self._queue.why
+        return f"no server is alive in {names_text(away, _NAMED_MAX)}" if away else ""

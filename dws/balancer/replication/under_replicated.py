@@ -12,8 +12,7 @@ from typing import Final
 
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.membership import Members
-from dws.balancer.replication.copy_queues import CopyQueue, QueueItem
-from dws.balancer.replication.group_scan import GroupScan
+from dws.balancer.replication.copy_queues import CopyQueue, GroupScan, QueueItem
 from dws.catalog.catalog import Catalog
 from dws.catalog.placement_groups import EVERYWHERE, GroupKey
 from dws.protocol.config import Config

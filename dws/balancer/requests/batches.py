@@ -47,15 +47,14 @@ from dws.balancer.requests.batch import (
     validate_targets,
 )
 from dws.balancer.requests.expiry import Expiry
-from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.placement import DIRECT_S, Placement
-from dws.balancer.requests.quotas import Quotas
+from dws.balancer.requests.quotas import HistoryLimit, Quotas
 from dws.balancer.requests.space_use import full_advice
 from dws.balancer.requests.state_guard import StateGuard
 from dws.catalog.catalog import Catalog
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
+from dws.protocol.capacity import is_control_record
 from dws.protocol.config import Config
-from dws.protocol.control import is_control_record
 from dws.protocol.effects import Answer, Effect, Effects, Log
 from dws.protocol.limits import BATCH_MAX_PAGES, LEVEL, TICKET_S
 from dws.protocol.messages import (

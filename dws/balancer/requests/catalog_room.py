@@ -6,7 +6,7 @@ Uploads stop first. Removals stop later, because they can add history. Purges ma
 from typing import Final
 
 from dws.errors import Full
-from dws.protocol.control import is_control_record
+from dws.protocol.capacity import is_control_record
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Action, Error, Remove, Reserve, Revise
 

@@ -1,16 +1,26 @@
-"""Refuses writes to the configuration that are accidental, or that exceed its limits.
+"""Keeps the configuration within its limits: refuses accidental or excessive writes, and forgets removals.
 
 A deliberate change adds an audit entry in the same batch. A program that copies pages does not, so it may
 only add the records that are missing. The roster of hosts, the records of backups and the state of alerts,
 which the cluster updates by itself, can be changed by conditional writes instead.
+
+The oldest revoked keys, removed domains and removed certificates are forgotten. Such a record stays while
+any web server may have an older version of it, which a rebuild would bring back.
 """
 
 from collections import Counter
 from collections.abc import Iterator
+from heapq import nsmallest
+from itertools import takewhile
+from math import inf
+from typing import Final
 
+from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.members.membership import Members
 from dws.catalog.catalog import Catalog
 from dws.errors import ErrorReason, OverBound, Refused
 from dws.primitives.versions import old_peer_refusal
+from dws.protocol.effects import Effects, Log
 from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.limits import (
     BUCKET_NAMES_MAX,
@@ -24,18 +34,27 @@ from dws.protocol.messages import (
     PutPage,
     Reserve,
 )
-from dws.protocol.names import AUDIT_PREFIX
+from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.config import top_folder
+from dws.tenancy.orders import ORDERS
 from dws.tenancy.records import (
+    CERTIFICATES,
+    AccessKey,
     Bucket,
+    Domain,
     bucket_in,
     bucket_named_by,
     password_in,
+    setting_of,
 )
 from dws.tenancy.records.domains import DOMAIN_KIND, DROPS_RULES
 from dws.tenancy.records.registry import record_kind
 from dws.tenancy.rewriting import skips_rule
+
+_REVIEW_S: Final = 60.0
+#: The most pages that go with one record, including the record itself.
+_PAGES_EACH: Final = 3
 
 
 def config_refusal(request: Reserve, catalog: Catalog) -> Error | None:
@@ -131,3 +150,41 @@ def _buckets_in(records: list[PutPage]) -> Iterator[Bucket]:
 
 def _extra_in(page: PutPage) -> dict[str, str]:
     return unpack_extra(page.packed_extra) if is_extra(page.packed_extra) else {}
+
+
+class RemovalPruning:
+    def __init__(self, catalog: Catalog, members: Members, writer: BackgroundWriter) -> None:
+        self._catalog = catalog
+        self._config = catalog.tenants.config
+        self._members = members
+        self._writer = writer
+        self._review_at = -inf
+
+    def tick(self, now: float) -> Effects:
+        if now < self._review_at or not self._config.excess_removals or not self._writer.is_ready:
+            return []
+        servers = self._members.by_id.values()
+        if not all(server.synced for server in servers):
+            return []
+        self._review_at = now + _REVIEW_S
+        stale = {
+            name for it in servers for name in self._catalog.inventories[it.number].strays.config_names()
+        }
+        count = min(self._config.excess_removals, self._writer.pages_max // _PAGES_EACH)
+        oldest = nsmallest(count, ((at, name) for name, at in self._config.removals.items()))
+        due = takewhile(
+            lambda pages: stale.isdisjoint(pages) and all(map(self._writer.is_free, pages)),
+            (self._pages_of(name) for _, name in oldest),
+        )
+        names = sorted({name for pages in due for name in pages if name in self._catalog.current})
+        done = Log("info", f"forgot {len(names):,} old records of revoked keys and removed domains")
+        return self._writer.submit(names, (), [done], now)
+
+    def _pages_of(self, name: str) -> list[str]:
+        """Return a record's page, and the pages that are useless without it."""
+        setting = setting_of(self._catalog.pages[name].record(name))
+        if isinstance(setting, AccessKey):
+            return [name, KEY_USE_PREFIX + setting.id]
+        if isinstance(setting, Domain) and CERTIFICATES + setting.host in self._config.domain_of:
+            return [name, CERTIFICATES + setting.host, ORDERS + setting.host]
+        return [name]

@@ -13,9 +13,8 @@ from typing import Final
 
 from dws.access.exposure import guarded_prefix
 from dws.balancer.core.clock import Clock
-from dws.balancer.history.background import BackgroundWriter
+from dws.balancer.history.background import GUARDS_PER_STEP, BackgroundWriter, Write, is_guard_needed
 from dws.balancer.history.deploy_claims import ExpiredClaims
-from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
 from dws.catalog.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import TIME_MAX
@@ -82,7 +81,7 @@ class Expiry:
             guards += is_guard
             if is_guard and guards > GUARDS_PER_STEP:
                 continue
-            if is_guard and is_needed(name, self._catalog, writes):
+            if is_guard and is_guard_needed(name, self._catalog, writes):
                 pause_s = max(_GUARD_PAUSE_MIN_S, (earliest - self._catalog.expiry_of(name)) / 10)
                 expiries.reschedule(name, earliest + min(pause_s, _GUARD_PAUSE_MAX_S))
             else:

@@ -22,8 +22,7 @@ from dws.balancer.requests.space_use import full_advice, measured_space
 from dws.catalog.catalog import Catalog
 from dws.catalog.tenants import DiskTenants
 from dws.errors import Full, TooFewServers, TryAgain
-from dws.protocol.capacity import Capacity
-from dws.protocol.control import reserve_cost
+from dws.protocol.capacity import Capacity, reserve_cost
 from dws.protocol.extras import unpack_extra, without_former_id
 from dws.protocol.limits import INLINE_MAX_BYTES, KIB, MIB, OUTCOME_JOBS_MAX, REFUSAL_MEMORY_S
 from dws.protocol.messages import ALIVE, DEAD, Error, PutPage, Record, ServerRef
@@ -63,7 +62,7 @@ _ALLOWANCE_PERIOD_S: Final = 86_400.0
 
 
 class ControlAllowance:
-    """Rations the space that full web servers reserve for control records (dws/protocol/control.py).
+    """Rations the space that full web servers reserve for control records (dws/protocol/capacity.py).
 
     A customer can write such records too, by rolling back a site or tagging a bucket. Each top-level folder
     therefore has an allowance. The changes that only an admin can make, or that close a bucket, need none.

@@ -18,11 +18,18 @@ from dws.catalog import layout
 from dws.catalog.catalog import Catalog
 from dws.catalog.disk.catalog_file import CatalogFile, FileView
 from dws.catalog.disk.header import Header
-from dws.catalog.disk.sorter import DiskSorter
 from dws.catalog.history_index import rank_of
 from dws.catalog.tables import Changes, Row, ScratchTables
+from dws.protocol.limits import MIB
 from dws.protocol.messages import Record, decode_record, encode
+from dws.runtime.spill import Sorter
 from dws.stores.interface import CatalogEntry, StoredRevision
+
+#: The runs of the external sort are so long that one merge is usually enough.
+_RUN_BYTES: Final = 16 * MIB
+#: The memory of a row's Python objects, without their content.
+_OBJECTS_BYTES: Final = 140
+_RUNS_MAX: Final = 512
 
 _log = logging.getLogger("dws.balancer")
 
@@ -37,6 +44,17 @@ _PROGRESS_S: Final = 5.0
 _Item = TypeVar("_Item")
 
 _decode_revision = msgspec.msgpack.Decoder(StoredRevision).decode
+
+
+class DiskSorter(Sorter[Row]):
+    """A RowSorter whose file is in `directory`. The file has no name, so a killed process leaves nothing."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(list[Row], tuple, directory=directory)
+        self._run_size, self._merged_runs = _RUN_BYTES, _RUNS_MAX
+
+    def _size_of(self, item: Row) -> int:
+        return _OBJECTS_BYTES + len(item[0]) + len(item[1])
 
 
 class _SortingView(FileView):

@@ -29,7 +29,7 @@ from dws.runtime.files.store_directory import (
     open_read_only,
     wrong_format,
 )
-from dws.stores.preallocation import used_bytes
+from dws.stores.lmdb_space import used_bytes
 
 FORMAT: Final = 5
 FORMAT_SINCE: Final = b"0.7.0"

@@ -26,7 +26,7 @@ from dws.protocol.temporary_pages import expiry_after_rebuild
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 from dws.stores.interface import CatalogEntry, KnownServer, RebuildState, StoredRevision
-from dws.stores.preallocation import is_out_of_space
+from dws.stores.lmdb_space import is_out_of_space
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
 

@@ -53,8 +53,7 @@ from dws.runtime.files.store_directory import (
 )
 from dws.stores.checkpoint_pace import CheckpointPace
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
-from dws.stores.preallocation import Preallocation, is_out_of_space
-from dws.stores.shrinking import SETTLE_S, Shrinker
+from dws.stores.lmdb_space import SETTLE_S, Preallocation, Shrinker, is_out_of_space
 
 #: The maximum number of expired batch ids that a commit deletes per decision. Each decision adds one id.
 FORGET_FACTOR: Final = 4

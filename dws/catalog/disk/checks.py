@@ -22,7 +22,7 @@ from dws.protocol.limits import MIB
 from dws.runtime.files.checked_files import evict_from_cache, exists
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
-from dws.stores.preallocation import used_bytes
+from dws.stores.lmdb_space import used_bytes
 
 #: A catalog up to this size is checked in full before it is used, which takes a fraction of a second.
 _SMALL_BYTES: Final = 16 * MIB

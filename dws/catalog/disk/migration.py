@@ -33,7 +33,7 @@ from dws.protocol.limits import MIB
 from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
 from dws.stores.interface import CatalogEntry
 from dws.stores.lmdb_snapshot import Unreadable, databases_in
-from dws.stores.preallocation import is_out_of_space
+from dws.stores.lmdb_space import is_out_of_space
 
 _log = logging.getLogger("dws.balancer")
 

@@ -18,7 +18,7 @@ from dws.catalog.disk.snapshot import unpack_snapshot, write_catalog
 from dws.errors import DwsError, Full, IntegrityError
 from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock
 from dws.runtime.isolation import IsolatedProcess
-from dws.stores.preallocation import is_out_of_space
+from dws.stores.lmdb_space import is_out_of_space
 
 _log = logging.getLogger("dws.balancer")
 

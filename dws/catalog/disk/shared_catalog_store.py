@@ -23,7 +23,7 @@ from dws.errors import Full, Refused
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, make_directory
 from dws.stores.interface import CatalogHead, LogEntry, LogStep, Position, RememberedBatch
-from dws.stores.preallocation import is_out_of_space
+from dws.stores.lmdb_space import is_out_of_space
 
 _COPYING: Final = f"{CATALOG_NAME}.copying"
 _UNPACKING: Final = f"{CATALOG_NAME}.unpacking"

@@ -36,7 +36,7 @@ from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.isolation import IsolatedProcess
 from dws.runtime.processes import Backoff
 from dws.stores.check_schedule import CheckSchedule
-from dws.stores.preallocation import is_out_of_space
+from dws.stores.lmdb_space import is_out_of_space
 from dws.stores.repairs import report_repair
 from patterns.zeromq.curve import Secure
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from dws.host.agent.output import RelayedNode
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
-from dws.host.etcd.crashes import CRASHES_MIN, ROOM_BYTES, Crash, Replacements, crash_in
+from dws.host.etcd.member import CRASHES_MIN, ROOM_BYTES, Crash, Replacements, crash_in
 from dws.host.etcd.versions import version_problem
 from dws.host.report import NodeReport
 from dws.host.roster import Host, Roster

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from dws.errors import Refused
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
-from dws.host.coordinator.succession import needs_succession
+from dws.host.coordinator.votes import needs_succession
 from dws.host.roster import Host, HostState, Roster
 from dws.protocol.capacity import drain_obstacle, is_emptied
 from dws.protocol.limits import REBUILD_EPOCH_STEP

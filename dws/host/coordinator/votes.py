@@ -4,6 +4,11 @@ A host gains a vote in this order: a seat in the roster, a learner in etcd, its 
 gives the vote up in the reverse order. The first balancer moves to etcd only when etcd has three voters, so
 until then a failed attempt can be thrown away. With fewer than three hosts, all but one give up their vote,
 and the last balancer then continues without etcd.
+
+A *succession* moves the only balancer of a cluster without etcd away from a host that is leaving. The roster
+first gives the successor a balancer too, which waits for the catalog. The two hosts then hand the catalog
+over by themselves, because the roster cannot be written in between. For the same reason, nothing can cancel a
+succession.
 """
 
 from collections import Counter
@@ -21,10 +26,10 @@ from dws.host.coordinator.steps import (
     Steps,
     Wait,
 )
-from dws.host.coordinator.succession import needs_succession, plan_succession
 from dws.host.etcd.member import Member, peer_url
 from dws.host.etcd.versions import parse_version, version_problem
-from dws.host.roster import VOTERS, Host, HostState, Roster, Seat
+from dws.host.roster import VOTERS, Host, HostState, Roster, Seat, Succession
+from dws.protocol.capacity import is_emptied
 
 ETCD_MAJORITY: Final = "a majority of the etcd members to answer"
 
@@ -48,7 +53,7 @@ def plan_votes(seen: Observation) -> Steps:
     elif roster.etcd_id:
         yield _discard_etcd(roster)
     else:
-        yield from plan_succession(seen)
+        yield from _plan_succession(seen)
 
 
 def gives_up_etcd(roster: Roster) -> bool:
@@ -283,3 +288,41 @@ def recovered(roster: Roster, survivor: Host) -> Roster:
     return without_etcd(
         replace(roster, generation=roster.generation + _GENERATIONS_SKIPPED, hosts=hosts, invitations=())
     )
+
+
+def needs_succession(roster: Roster) -> bool:
+    """Return True if the only balancer is on a leaving host, or has begun to move."""
+    is_leaving = any(host.runs_balancer and host.state.is_leaving for host in roster.hosts)
+    return roster.succession is not None or (is_leaving and not (roster.uses_etcd or roster.external_peers))
+
+
+def _plan_succession(seen: Observation) -> Steps:
+    roster = seen.roster
+    if roster.succession is None:
+        yield from _begin(seen, next(host for host in roster.hosts if host.runs_balancer))
+    elif successor := roster.successor:
+        report = seen.reports.get(successor.id)
+        is_current = report is not None and report.generation >= roster.succession.generation
+        if is_current and seen.running(successor, "balancer"):
+            hosts = tuple(replace(host, runs_balancer=host == successor) for host in roster.hosts)
+            moved = replace(roster, hosts=hosts, succession=None)
+            yield Save(f"the balancer has moved to {successor.name}", moved)
+        else:
+            yield Wait(f"{successor.name} to take over the catalog")
+
+
+def _begin(seen: Observation, host: Host) -> Steps:
+    """Choose a successor. The pages move first, so that a removal can be cancelled for most of its time."""
+    roster = seen.roster
+    if not all(map(is_emptied, seen.servers_of(host))):
+        return
+    active = (it for it in roster.hosts if it.state is HostState.ACTIVE and it.id in seen.reports)
+    current = (it for it in active if not seen.reports[it.id].copy_problem)
+    successor = next(filter(seen.may_lead, current), None)
+    if successor is None:
+        wanted = "an upgraded host" if seen.status.closed else "a host"
+        yield Wait(f"{wanted} with a current copy of the catalog to replace the balancer on {host.name}")
+    else:
+        begun = roster.with_host(replace(successor, runs_balancer=True))
+        succession = Succession(successor.id, roster.generation + 1)
+        yield Save(f"moving the balancer to {successor.name}", replace(begun, succession=succession))

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from dws.errors import DwsError, Full, Unreachable
 from dws.host.directory import HostDirectory
+from dws.host.etcd.member import Database, should_defragment
 from dws.host.etcd.seats import own_entry, peers_of
-from dws.host.etcd.upkeep_policy import Database, should_defragment
 from dws.protocol.etcd_states import is_nearly_full
 from dws.stores.etcd.address import EtcdAddress, parse_etcd_address
 from dws.stores.etcd.connection import Done, Reply, base64

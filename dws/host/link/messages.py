@@ -10,8 +10,8 @@ from msgspec import Struct
 
 from dws.host.report import HostReport
 from dws.host.roster import Roster
-from dws.logs.buffer import Excerpt, Position
 from dws.logs.query import Query
+from dws.logs.reading import Excerpt, Position
 
 REQUEST_MAX_BYTES: Final = 64 * 1024
 REPLY_MAX_BYTES: Final = 4 * 1024 * 1024

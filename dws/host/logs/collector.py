@@ -22,8 +22,8 @@ from dws.auth.keyring import ALL, NODES, Keyring, keyring_of
 from dws.errors import NotAllowed
 from dws.host.link.messages import GetLog, LogIs, Reply, Request
 from dws.host.link.server import LinkServer
-from dws.logs.buffer import LogBuffer
 from dws.logs.entries import Batch, WarningEntry
+from dws.logs.reading import LogBuffer
 from dws.logs.redaction import entry_text
 from dws.protocol.limits import MIB
 from dws.protocol.roles import NODE

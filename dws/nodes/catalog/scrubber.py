@@ -1,32 +1,35 @@
-"""Checks a catalog in the background, and keeps a single balancer's archive intact and short.
+"""Checks a catalog at the start and in the background, and repairs a damaged catalog or archive.
 
-The scan runs in a child process. In a thread, it would compete with the event loop for the GIL.
+The background scan runs in a child process. In a thread, it would compete with the event loop for the GIL.
 """
 
 import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from contextlib import closing
 from math import inf
 from pathlib import Path
 from typing import Final
 
 import lmdb
 
-from dws.catalog.disk.archive import Archive
+from dws.catalog.disk import freshness
+from dws.catalog.disk.archive import REBUILD_COST, Archive
 from dws.catalog.disk.catalog_file import UNREADABLE
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
-from dws.catalog.disk.checks import archive_problem, check_catalog, renew_snapshot
-from dws.catalog.disk.findings import damage_in
+from dws.catalog.disk.checks import archive_problem, check_at_start, check_catalog, renew_snapshot
+from dws.catalog.disk.findings import clear_findings, damage_at, damage_in, finding, record_finding
+from dws.catalog.disk.repair import repair_from_archive, repair_from_rows
 from dws.catalog.tables import DamagedCatalog
-from dws.errors import DwsError, Full
+from dws.errors import DwsError, Full, Refused
 from dws.protocol.limits import MIB
 from dws.runtime.background import in_background
-from dws.runtime.files.store_directory import free_disk_bytes
+from dws.runtime.files.store_directory import DirectoryLock, free_disk_bytes
 from dws.runtime.isolation import IsolatedProcess
 from dws.runtime.scheduling import give_way
 from dws.stores.check_schedule import CheckSchedule
-from dws.stores.preallocation import is_out_of_space
+from dws.stores.lmdb_space import is_out_of_space
 from dws.stores.repairs import report_repair
 
 _log = logging.getLogger("dws.balancer")
@@ -44,6 +47,56 @@ _GAIN_MIN_BYTES: Final = 4 * MIB
 _LEFT_FREE_BYTES: Final = 64 * MIB
 #: The pause after a snapshot has failed for lack of space, although the disk seemed to have enough.
 _AFTER_FULL_S: Final = 20.0
+
+
+def repair_if_damaged(directory: Path, copy_from_leader: Callable[[], bool] | None = None) -> None:
+    """Repair a damaged catalog, or raise Refused.
+
+    `copy_from_leader` downloads the leader's catalog, and returns False if no other balancer leads.
+    """
+    with closing(DirectoryLock(directory)):
+        if (reason := finding(directory)) in ("", UNREADABLE):
+            reason = _check(directory, was_unreadable=bool(reason))
+        if not reason:
+            clear_findings(directory)
+            return
+        if reason != UNREADABLE:
+            freshness.revoke(directory)
+    _log.warning("repairing the catalog in %s: %s", directory, reason)
+    if repair_from_archive(directory):
+        source = "its snapshot and the decisions since"
+    elif copy_from_leader is not None and copy_from_leader():
+        source = "the leading balancer"
+    elif repair_from_rows(directory):
+        source = "its own records"
+    else:
+        remedy = (
+            "Start the other balancers. If they are lost, run this one alone, once with --rebuild"
+            if copy_from_leader
+            else "If the cluster has a second host, run `dws host recover` there. Otherwise start once with"
+            " --rebuild"
+        )
+        text = f"the catalog in {directory} is damaged, and no intact copy is available"
+        if reason == UNREADABLE:
+            text = f"cannot read the catalog in {directory}, and no intact copy is available"
+            remedy = f"The balancer starts again when the disk's errors end. If they do not end: {remedy}"
+        raise Refused(f"{text}. {remedy}. {REBUILD_COST}")
+    report_repair(directory, f"the catalog was restored from {source} ({reason})")
+
+
+def _check(directory: Path, *, was_unreadable: bool) -> str:
+    try:
+        if was_unreadable:
+            with closing(IsolatedProcess()) as child:
+                child.call(check_at_start, directory, is_full=True)
+        else:
+            check_at_start(directory)
+    except (DwsError, lmdb.Error) as error:
+        if not (reason := damage_at(directory, error)):
+            raise
+        record_finding(directory, reason)
+        return reason
+    return ""
 
 
 class ArchiveUpkeep:

@@ -16,8 +16,7 @@ from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.replay import replayed
 from dws.catalog.tables import OVERLAY_BYTES, ScratchTables, Tables
 from dws.errors import Full
-from dws.nodes.catalog.event_gate import EventGate, Message
-from dws.nodes.catalog.read_ahead import ReadAhead
+from dws.nodes.catalog.read_ahead import EventGate, Message, ReadAhead
 from dws.stores.checkpoint_pace import CheckpointPace
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.writer import Writer

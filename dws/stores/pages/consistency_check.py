@@ -11,16 +11,19 @@ Within a time limit, it checks in this order that:
 After a failure in step 1 or 2, the index must be rebuilt. Steps 3 and 4 report individual damaged pages. The
 time limit does not apply before a migration, which would copy the damage of an index into the segments.
 
-The check can also run beside the web server. It then skips the replay, and writes nothing.
+The check also runs beside the web server: regularly, and whenever damage is suspected. It then skips the
+replay, and writes nothing.
 """
 
 import errno
+import logging
 import os
 import signal
 import struct
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import closing
 from itertools import islice
 from math import inf
@@ -32,9 +35,11 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import DwsError, Refused
+from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.protocol.messages import Record, decode_change
 from dws.protocol.names import MASK_64, record_hash
+from dws.runtime.background import in_background
 from dws.runtime.files.checked_files import exists
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import (
@@ -46,7 +51,9 @@ from dws.runtime.files.store_directory import (
 )
 from dws.runtime.isolation import ChildCrashed, IsolatedProcess, report_progress
 from dws.runtime.scheduling import give_way
+from dws.stores.check_schedule import CheckSchedule
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
+from dws.stores.lmdb_space import is_out_of_space
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import occupied_bytes
@@ -77,7 +84,6 @@ from dws.stores.pages.segments import (
     sizes_in,
     unpack_extent,
 )
-from dws.stores.preallocation import is_out_of_space
 
 #: How much recent data is verified: more than a disk could have had pending when the server died.
 LAST_BYTES: Final = 64 * MIB
@@ -90,6 +96,11 @@ _LMDB_HEADER: Final = struct.Struct("=40xIH90xQ")
 _LMDB_FLAGS: Final = 0x4008
 #: The clock is read after this many index entries.
 _STEP_ENTRIES: Final = 100
+
+_log = logging.getLogger("dws.store")
+
+#: The check waits this long, so that it does not compete with the start of the host's other processes.
+_DELAY_S: Final = 3.0
 
 
 class CheckResult(Struct):
@@ -359,3 +370,32 @@ class _Checker:
         is_late = time.monotonic() > self._until
         self._is_partial |= is_late
         return is_late
+
+
+class BackgroundCheck:
+    """Runs the checks that `schedule` asks for, each in a child process that ends when this process does."""
+
+    def __init__(self, path: Path, config: Config, now: float) -> None:
+        self.schedule = CheckSchedule(config, now + _DELAY_S, is_checked=True)
+        self._path = path
+        self._running: Future[CheckResult] | None = None
+        self._began_at = now
+
+    def poll(self, now: float) -> CheckResult | None:
+        """Start a check if one is due. Return each check's result once. Raises IndexDamaged."""
+        if self._running is None and self.schedule.begins(now):
+            self._began_at = now
+            self._running = in_background(lambda: walk(self._path, inf, is_in_use=True), "dws-store-check")
+        if self._running is None or not self._running.done():
+            return None
+        done, self._running = self._running, None
+        self.schedule.ended(now, now - self._began_at, has_passed=done.exception() is None)
+        try:
+            result = done.result()
+        except DwsError as error:
+            _log.warning("cannot finish the check of the index, which will be repeated: %s", error)
+            return None
+        if result.fault:
+            raise IndexDamaged(result.fault)
+        _log.info("background consistency check: %s", result.text)
+        return result

@@ -1,4 +1,4 @@
-"""The space that a full page store still gives to control records (dws/protocol/control.py).
+"""The space that a full page store still gives to control records (dws/protocol/capacity.py).
 
 Uploads leave a part of the disk free, but another program can fill that too. So the store also holds a
 preallocated file, which becomes a segment when a control record or a deletion finds no free blocks.
@@ -13,7 +13,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from dws.protocol.control import is_control_record, reserve_cost
+from dws.protocol.capacity import is_control_record, reserve_cost
 from dws.protocol.limits import MIB
 from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX
 from dws.runtime.files.store_directory import allocate, free_disk_bytes

@@ -12,9 +12,9 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import BadRequest
-from dws.protocol.erasure import covers
 from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.protocol.messages import MalformedMessage, Wiped, encode
+from dws.protocol.namespace import erasure_covers
 from dws.runtime.files.checked_files import entries_of
 from dws.runtime.files.store_directory import ASIDE_NAME, sync_directory
 from dws.stores.interface import EraseStep, OpResult
@@ -89,7 +89,7 @@ class Eraser:
         entries = self._quarantine.entries(after, _STEP_QUARANTINED)
         if not entries:
             return Wiped(encode(_Searching(self._segments.end.segment)))
-        found = [page for page in entries.values() if page and covers(target, page.name)]
+        found = [page for page in entries.values() if page and erasure_covers(target, page.name)]
         remains = [
             f"{self._quarantine.directory / stem}.page belongs to an unknown page; inspect it and delete it"
             for stem, page in entries.items()
@@ -116,7 +116,7 @@ class Eraser:
     def _must_go(self, target: str, page: PageLocation) -> bool:
         if page.record and page.record.size > INLINE_MAX_BYTES:
             return False
-        return (page.name is None or covers(target, page.name)) and not self._is_stored(page.key)
+        return (page.name is None or erasure_covers(target, page.name)) and not self._is_stored(page.key)
 
     def _leave(self, segment: int, *remains: str) -> Wiped:
         """Continue with the next older segment, or finish."""

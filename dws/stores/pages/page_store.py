@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from dws.errors import Refused
 from dws.primitives.grouping import grouped
-from dws.protocol.control import is_control_record
+from dws.protocol.capacity import is_control_record
 from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES, REFUSAL_MEMORY_S
 from dws.protocol.messages import Span
 from dws.protocol.names import MASK_64, MULTIPART_PARTS, record_hash
@@ -61,6 +61,7 @@ from dws.stores.interface import (
     TakeBack,
     WriteStaged,
 )
+from dws.stores.lmdb_space import Preallocation, Shrinker, is_out_of_space
 from dws.stores.pages.compaction import Compactor
 from dws.stores.pages.control_reserve import ControlReserve, inodes_of, lacks_inodes
 from dws.stores.pages.erasing import Eraser
@@ -74,10 +75,7 @@ from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreP
 from dws.stores.pages.quarantine import Quarantine, Steps
 from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
 from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
-from dws.stores.pages.staged_files import STAGING_NAME, Gap, StagedFiles
-from dws.stores.preallocation import Preallocation, is_out_of_space
-from dws.stores.shared_parts import SHARED_PARTS_NAME
-from dws.stores.shrinking import Shrinker
+from dws.stores.pages.staged_files import SHARED_PARTS_NAME, STAGING_NAME, Gap, StagedFiles
 
 _log = logging.getLogger("dws.store")
 

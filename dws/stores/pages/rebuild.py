@@ -34,6 +34,7 @@ from dws.runtime.files.store_directory import (
     sync_directory,
 )
 from dws.stores.interface import Blob, DiscardStaged, Identity, Remember, StoreBatch
+from dws.stores.lmdb_space import is_out_of_space
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import open_tables
@@ -47,7 +48,6 @@ from dws.stores.pages.segment_scan import (
     readable_pages,
 )
 from dws.stores.pages.segments import Segments, sizes_in
-from dws.stores.preallocation import is_out_of_space
 from dws.stores.repairs import report_repair
 
 _log = logging.getLogger("dws.store")

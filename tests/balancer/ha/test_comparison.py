@@ -2,8 +2,7 @@
 
 import pytest
 
-from dws.balancer.ha.comparison import SumComparison
-from dws.balancer.ha.followers import AWAY_S
+from dws.balancer.ha.followers import AWAY_S, SumComparison
 from dws.catalog.entries import Entry, entry_checksum
 from dws.catalog.tables import DamagedCatalog
 from dws.protocol.messages import ObjectLock, Revision

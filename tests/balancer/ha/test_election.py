@@ -20,6 +20,7 @@ from dws.balancer.ha.election import (
 )
 from dws.balancer.ha.followers import AWAY_S
 from dws.balancer.ha.log import (
+    AHEAD_MAX,
     ALIVE,
     CLUSTER,
     LEADER,
@@ -30,7 +31,6 @@ from dws.balancer.ha.log import (
     sealed,
     unsealed,
 )
-from dws.balancer.ha.log_writer import AHEAD_MAX
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import Error, encode
 from dws.sim.environment.shared_store import Items

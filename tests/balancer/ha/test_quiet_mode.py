@@ -3,9 +3,8 @@
 import pytest
 
 from dws.balancer.catalog_feed import POLL_S
-from dws.balancer.ha.comparison import SumComparison
 from dws.balancer.ha.election import LEASE_S, QUIET_LATE_S, LogSettings
-from dws.balancer.ha.followers import AWAY_S
+from dws.balancer.ha.followers import AWAY_S, SumComparison
 from dws.catalog.tables import DamagedCatalog
 from tests.balancer.ha.test_election import STEP_S, Lab
 

@@ -166,7 +166,7 @@ def test_removed_records_do_not_count_towards_the_limit(monkeypatch: pytest.Monk
 
 def test_oldest_removal_is_forgotten_once_no_server_has_the_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.catalog.tenants.REMOVALS_KEPT", 1)
-    monkeypatch.setattr("dws.balancer.requests.removal_pruning._REVIEW_S", 0.0)
+    monkeypatch.setattr("dws.balancer.requests.config_gate._REVIEW_S", 0.0)
     cluster, staying = Cluster(), [Bucket("b", removed_at=0.5), Domain("d", removed_at=2.0)]
     cluster.change(KEY)
     cluster.die(cluster.figures["web-2"])

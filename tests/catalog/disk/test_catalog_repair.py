@@ -21,8 +21,7 @@ from dws.catalog.disk.snapshot import write_catalog
 from dws.catalog.tables import DamagedCatalog
 from dws.errors import Refused
 from dws.nodes.catalog import scrubber
-from dws.nodes.catalog.scrubber import ArchiveUpkeep
-from dws.nodes.catalog.self_repair import repair_if_damaged
+from dws.nodes.catalog.scrubber import ArchiveUpkeep, repair_if_damaged
 from dws.runtime.isolation import ChildCrashed
 from dws.stores.interface import LogEntry, LogStep, Position
 from dws.stores.repairs import recorded_repairs

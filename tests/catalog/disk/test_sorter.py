@@ -6,14 +6,14 @@ from random import Random
 
 import pytest
 
-from dws.catalog.disk import sorter
-from dws.catalog.disk.sorter import DiskSorter
+from dws.catalog.disk import building
+from dws.catalog.disk.building import DiskSorter
 
 
 @pytest.mark.parametrize("count", [0, 1, 150, 2_000])
 def test_rows_are_sorted_with_any_number_of_merges(tmp_path, monkeypatch, count):
-    monkeypatch.setattr(sorter, "_RUN_BYTES", 10_000)
-    monkeypatch.setattr(sorter, "_RUNS_MAX", 3)
+    monkeypatch.setattr(building, "_RUN_BYTES", 10_000)
+    monkeypatch.setattr(building, "_RUNS_MAX", 3)
     rng = Random(count)
     rows = [(rng.randbytes(1), rng.randbytes(rng.randrange(2))) for _ in range(count)]
     with closing(DiskSorter(tmp_path)) as sorting:
@@ -23,8 +23,8 @@ def test_rows_are_sorted_with_any_number_of_merges(tmp_path, monkeypatch, count)
 
 
 def test_sorting_keeps_only_a_small_part_of_the_rows_in_memory(tmp_path, monkeypatch):
-    monkeypatch.setattr(sorter, "_RUN_BYTES", 100_000)
-    monkeypatch.setattr(sorter, "_RUNS_MAX", 8)
+    monkeypatch.setattr(building, "_RUN_BYTES", 100_000)
+    monkeypatch.setattr(building, "_RUNS_MAX", 8)
     rng = Random(1)
     tracemalloc.start()
     try:

@@ -24,8 +24,7 @@ from dws.host.roster import Host, Roster, Seat
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.stores.etcd.connection import Done, tls_context
 from dws.stores.etcd.store import Etcd
-from dws.stores.etcd.survey import Status
-from dws.stores.etcd.watch import MemberWatch
+from dws.stores.etcd.survey import MemberWatch, Status
 from dws.stores.shared_log import Put, Transaction
 from tests.support.ports import free_ports
 from tests.support.waiting import until
@@ -126,8 +125,8 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
 def test_client_follows_etcd_to_a_new_member(
     hosts: Hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dws.stores.etcd.watch._EVERY_S", 0.1)
-    monkeypatch.setattr("dws.stores.etcd.watch._CLOSE_S", PATIENT_S)
+    monkeypatch.setattr("dws.stores.etcd.survey._EVERY_S", 0.1)
+    monkeypatch.setattr("dws.stores.etcd.survey._CLOSE_S", PATIENT_S)
     hosts.add("a", "127.13.0.2")
     running, restarted = hosts.etcd("a"), hosts.etcd("a")
     with closing(MemberWatch(running, tmp_path)) as watch:

@@ -10,7 +10,7 @@ import pytest
 from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
-from dws.host.etcd.crashes import ROOM_BYTES, Replacements, crash_in
+from dws.host.etcd.member import ROOM_BYTES, Replacements, crash_in
 from dws.host.etcd.versions import version_problem
 from dws.host.roster import Host, Roster, Seat
 from tests.stores.interruptions import failing

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.host.etcd.upkeep_policy import Database, should_defragment
+from dws.host.etcd.member import Database, should_defragment
 
 DAY_S = 86_400
 

@@ -15,7 +15,7 @@ from dws.catalog.consistency import check_catalog
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.replay import replayed
 from dws.catalog.footprint import Footprint
-from dws.nodes.catalog import event_gate, read_ahead, working_catalog
+from dws.nodes.catalog import read_ahead, working_catalog
 from dws.nodes.catalog.read_ahead import StepBudget
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.protocol.messages import Locate, ManifestPage, Stat, Status
@@ -178,7 +178,7 @@ def test_long_round_leaves_large_requests_to_the_next_round(node):
 
 
 def test_reports_wait_while_the_overlay_is_full_and_a_checkpoint_is_slow(node, monkeypatch):
-    monkeypatch.setattr(event_gate, "OVERLAY_BYTES", 1)
+    monkeypatch.setattr(read_ahead, "OVERLAY_BYTES", 1)
     for now in (0.0, 1.0):
         node.decide()
         node.working.on_round(now)
@@ -190,7 +190,7 @@ def test_reports_wait_while_the_overlay_is_full_and_a_checkpoint_is_slow(node, m
 
 
 def test_full_gate_refuses_requests_but_keeps_replies(node, monkeypatch):
-    monkeypatch.setattr(event_gate, "_DELAYED_PAGES_MAX", len(NAMES))
+    monkeypatch.setattr(read_ahead, "_DELAYED_PAGES_MAX", len(NAMES))
     node.disk.set()
     for _ in range(2):
         node.waited_s = 1.0

@@ -9,7 +9,7 @@ import pytest
 from dws.errors import Unreachable
 from dws.stores.etcd.connection import MemberLink, Unavailable
 from dws.stores.etcd.store import Etcd
-from dws.stores.etcd.watch import MemberWatch
+from dws.stores.etcd.survey import MemberWatch
 from dws.stores.shared_log import Put, Transaction
 
 

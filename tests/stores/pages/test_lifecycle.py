@@ -22,7 +22,7 @@ import pytest
 from dws.errors import Refused
 from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
-from dws.stores.pages import background_check, consistency_check
+from dws.stores.pages import consistency_check
 from dws.stores.pages.consistency_check import CheckFailed, CheckResult, look, walk
 from dws.stores.pages.lifecycle import FAULTS_WITHIN_S, StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
@@ -351,8 +351,8 @@ def test_full_check_delays_the_start_unless_the_server_was_killed(lives: Lives, 
 
 
 def test_requested_check_is_repeated_until_it_finishes(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(background_check, "walk", Mock(side_effect=[CheckFailed("killed"), CheckResult()]))
-    check, clock = background_check.BackgroundCheck(path, Config(scrub_bytes_s=0), 0), count(step=3600)
+    monkeypatch.setattr(consistency_check, "walk", Mock(side_effect=[CheckFailed("killed"), CheckResult()]))
+    check, clock = consistency_check.BackgroundCheck(path, Config(scrub_bytes_s=0), 0), count(step=3600)
     check.schedule.request()
     until(lambda: check.poll(next(clock)), "the second check has finished")
 
