@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from dws.cli import exits, output
 from dws.cli.hosts.connection import host_command, host_directory, observed
 from dws.cli.nodes.node_settings import check_roots
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, warn_of_unit
 from dws.errors import ConfigError, Conflict
@@ -233,14 +234,11 @@ def show(session: Session, /, names: tuple[str, ...], shows_all: bool) -> int:
     return exits.UNREACHABLE if seen.error else exits.OK
 
 
-@config.command(
-    "set",
-    epilog="""\b
-Examples:
+@examples("""
   dws config set repair_after_s=10m
   dws config set hostname=dws.example.org acme=admin@example.org
-""",
-)
+""")
+@config.command("set")
 @click.argument("pairs", metavar="NAME=VALUE...", nargs=-1, required=True)
 @_no_wait_option
 @host_command

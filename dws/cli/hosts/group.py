@@ -5,6 +5,7 @@ from typing import Final
 import click
 
 from dws.cli.lazy_group import LazyGroup
+from dws.cli.option_groups import examples
 from patterns.zeromq import interrupts
 
 _COMMANDS: Final = {
@@ -18,17 +19,12 @@ _COMMANDS: Final = {
 }
 
 
-@click.group(
-    cls=LazyGroup,
-    sections={"Commands": _COMMANDS},
-    linux_only=("run", "ready", "recover"),
-    epilog="""\b
-Examples:
+@examples("""
   dws host run --data /srv/dws               start a cluster, or restart this host
   dws host invite --data /srv/dws            print an invitation for the next host
   dws host ls --data /srv/dws
-""",
-)
+""")
+@click.group(cls=LazyGroup, sections={"Commands": _COMMANDS}, linux_only=("run", "ready", "recover"))
 @click.pass_context
 def host(ctx: click.Context) -> None:
     """Run a host, and invite, list and remove hosts."""

@@ -6,6 +6,7 @@ import click
 
 from dws.cli import output
 from dws.cli.hosts.connection import host_command, open_roster
+from dws.cli.option_groups import examples
 from dws.cli.session import Session
 from dws.cli.times import seconds_up_to
 from dws.host.joining import inviting
@@ -14,13 +15,11 @@ from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.protocol.addresses import is_loopback
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws host invite                        then, on the new host: dws setup --join INVITATION
   dws host invite --address 10.0.0.1     on a first host that has several addresses
-"""
-)
+""")
+@click.command()
 @click.option(
     "--expires", "expires_s", type=seconds_up_to(VALID_MAX_S, "7d", least_s=1), default="1h",
     show_default=True, metavar="TIME", help="How long the invitation is valid, such as 10m or 2d.",

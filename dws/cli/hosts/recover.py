@@ -12,6 +12,7 @@ from dws.catalog.disk import freshness
 from dws.catalog.disk.copy_store import CLOSURE_REQUEST
 from dws.cli import exits, output
 from dws.cli.hosts.connection import host_command, saved_host
+from dws.cli.option_groups import examples
 from dws.cli.prompts import confirm, preview, require_terminal, yes_option
 from dws.cli.session import Session
 from dws.errors import Refused, TimedOut, TryAgain, Unreachable
@@ -31,12 +32,10 @@ from dws.supervisor.node_group import lock_directory
 _TIMEOUT_S: Final = 3.0
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   systemctl stop dws && dws host recover --data /var/lib/dws && systemctl start dws
-"""
-)
+""")
+@click.command()
 @yes_option
 @host_command
 def recover(session: Session, /, yes: bool) -> int:

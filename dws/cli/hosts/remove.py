@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dws.cli import output
 from dws.cli.hosts.connection import host_command, open_roster
 from dws.cli.nodes.maintenance import fewer_copies_option
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import NotConfigured, Refused, TimedOut, TryAgain, Unavailable, Unreachable
@@ -30,13 +31,11 @@ _POLL_S: Final = 1.0
 _STALLED_S: Final = 120.0
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws host remove dws-3              move its files, and wait until it is gone
   dws host remove dws-3 --cancel     keep the host after all
-"""
-)
+""")
+@click.command()
 @click.argument("name")
 @click.option("--force", is_flag=True, help="Remove a dead host even if it may have the last copy of a file.")
 @fewer_copies_option

@@ -23,7 +23,7 @@ from dws.cli.hosts.run_checks import (
 )
 from dws.cli.hosts.run_settings import check_variables, given, hide_secrets, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
-from dws.cli.option_groups import NODE_GROUPS, grouped
+from dws.cli.option_groups import NODE_GROUPS, examples, grouped
 from dws.cli.session import Session, pass_session
 from dws.doctor.alerts.watching.host_watcher import HostWatcher
 from dws.errors import ConfigError
@@ -104,16 +104,13 @@ class _LogReporter:
         _log.warning(output.printable(text))
 
 
-@click.command(
-    cls=grouped("--data --hostname --acme --join --disk", NODE_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws host run --data /srv/dws               a new cluster, with its sites at http://127.0.0.1:8080
   dws host run --data /srv/dws --acme admin@example.org --hostname dws.example.org
   dws host run --data /srv/dws --join INVITATION --disk /mnt/second/dws
   dws host run --data /srv/dws --from-backup s3://backups/dws
-""",
-)
+""")
+@click.command(cls=grouped("--data --hostname --acme --join --disk", NODE_GROUPS))
 @host_flags()
 @click.option(
     "--rebuild", is_flag=True,

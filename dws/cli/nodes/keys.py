@@ -8,6 +8,7 @@ import click
 
 from dws.cli import output
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
@@ -17,14 +18,12 @@ from dws.runtime.files.owners import as_owner
 _OVERLAP_MAX_S: Final = 366 * 86_400
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws keys init /etc/dws/keys    create the key file, to be copied to every host
   dws keys show read             print the key for a read-only client
   dws keys rotate                add new keys; the old ones stay valid for a day
-"""
-)
+""")
+@click.group()
 def keys() -> None:
     """Create, show and rotate the keys of a cluster.
 
@@ -60,13 +59,11 @@ def init(session: Session, /, file: Path | None) -> None:
     output.say("`dws backup-key --existing --replace`, and then `dws backup-schedule set` again.")
 
 
-@keys.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws keys show write                            print the key for reading and writing
   dws keys show read --keys ./keys > my.key      then: dws --key my.key ls
-"""
-)
+""")
+@keys.command()
 @click.argument("role", type=click.Choice(CLIENT_ROLES))
 @keys_option
 @pass_session
@@ -80,13 +77,11 @@ def show(session: Session, /, role: str) -> None:
     output.data(ClusterKeys.load(_file(session)).client(role, datetime.now(UTC)).line())
 
 
-@keys.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws keys rotate               the old keys stay valid for another day
   dws keys rotate --for 10min   revoke the old keys quickly, for example after a leak
-"""
-)
+""")
+@keys.command()
 @click.option(
     "--for",
     "for_s",

@@ -12,6 +12,7 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.history_text import command_text
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.times import seconds_up_to
@@ -38,29 +39,25 @@ fewer_copies_option = click.option(
 )
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws node drain web-3        move its files to other servers, so that it can be stopped
   dws node drain shop         let an app finish its requests, and send it no new ones
   dws node pause web-3        allow a reboot without re-replicating its files
   dws node resume web-3       cancel a drain or a pause
   dws node forget web-3       remove a dead server from the cluster
-"""
-)
+""")
+@click.group()
 def node() -> None:
     """Drain, pause, resume or remove a node."""
 
 
-@node.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws node drain web-3              wait until it is safe to stop
   dws node drain shop               drain an app, using its name from `dws status`
   dws node drain web-3 --no-wait    start the drain and return
   dws node drain web-3 --json       print progress as a JSON line every half second
-"""
-)
+""")
+@node.command()
 @click.argument("name")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the drain has started.")
 @fewer_copies_option
@@ -184,14 +181,12 @@ def _death_message(server: ServerStatus) -> str:
     return f"{server.name} is dead; all its files are on other servers"
 
 
-@node.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws node pause web-3               allow ten minutes for a reboot
   dws node pause web-3 --for 2h      allow two hours for a hardware upgrade
   dws node resume web-3              end the pause
-"""
-)
+""")
+@node.command()
 @click.argument("name")
 @click.option(
     "--for",
@@ -231,15 +226,13 @@ def resume(session: Session, /, name: str, number: int | None) -> None:
     session.print_result(to_plain(reply), f"{reply.name} is {reply.state}, and not draining")
 
 
-@node.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws node forget web-3
   dws node forget web-3 --force     even if it may have the last copy of a file
   dws node forget balancer-2        remove a balancer whose host was replaced
   dws node forget http://192.0.2.7:8080    stop reporting the gateway that ran there
-"""
-)
+""")
+@node.command()
 @click.argument("name")
 @click.option("--force", is_flag=True, help="Forget the server even if it may have the last copy of a file.")
 @_number_option

@@ -11,6 +11,7 @@ import click
 
 from dws.cli import exits, output
 from dws.cli.diagnostics.cluster import rebalance_text
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import TimedOut, Unreachable
@@ -22,14 +23,12 @@ if TYPE_CHECKING:
 _POLL_INTERVAL_S: Final = 0.5
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws rebalance              wait until each server stores about its fair share
   dws rebalance --no-wait    start and return; `dws status` shows the progress
   dws rebalance --stop       stop moving files
-"""
-)
+""")
+@click.command()
 @click.option("--stop", is_flag=True, help="Stop a running rebalance.")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the rebalance has started.")
 @client_command

@@ -28,7 +28,7 @@ from dws.cli.nodes.node_settings import (
     resolve,
     warn_of_unused,
 )
-from dws.cli.option_groups import NODE_GROUPS, grouped
+from dws.cli.option_groups import NODE_GROUPS, examples, grouped
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.cli.tenancy.group_options import group_option, hash_by_option
 from dws.errors import ConfigError, DwsError
@@ -108,17 +108,14 @@ def serve() -> None:
     """
 
 
-@serve.command(
-    cls=grouped("--data --keys --bind --port", NODE_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws serve balancer --data /var/lib/dws/balancer
   dws serve balancer --data ./balancer --bind 192.0.2.10 --keys ./keys --copies 3 --set dead_s=30
   dws serve balancer --data ./balancer --rebuild     after the catalog was lost
   dws serve balancer --data ./balancer --bind 192.0.2.11 --keys ./keys \\
       --peers etcd://192.0.2.11:2379,192.0.2.12:2379,192.0.2.13:2379
-""",
-)
+""")
+@serve.command(cls=grouped("--data --keys --bind --port", NODE_GROUPS))
 @click.option("--rebuild", is_flag=True, help="Rebuild the catalog from the files on the web servers.")
 # A host's agent writes the copies and the peers to this file, which takes precedence over the settings.
 @click.option("--directives", type=LocalPath(path_type=Path), hidden=True)
@@ -151,16 +148,13 @@ def balancer(
         return run(build(BalancerSettings, values, **own))
 
 
-@serve.command(
-    cls=grouped("--name --data --balancer --keys --bind --port", NODE_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws serve webserver --name web-1 --data /var/lib/dws/web-1
   dws serve webserver --name web-2 --data ./web-2 --bind 0.0.0.0 --keys ./keys \\
       --advertise 192.0.2.12 --balancer tcp://192.0.2.10:5600 --quota 200GiB
   dws serve webserver --name web-3 --data ./web-3 --http-port 8081
-""",
-)
+""")
+@serve.command(cls=grouped("--name --data --balancer --keys --bind --port", NODE_GROUPS))
 @_node_command("webserver")
 def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run a web server.
@@ -191,10 +185,7 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
         return run(build(WebServerSettings, values, http=http, record=record))
 
 
-@serve.command(
-    cls=grouped("--balancer --keys --bind --port --mode --hostname --acme", NODE_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws serve gateway
   dws serve gateway --bind :: --keys /etc/dws/keys --acme admin@example.org     HTTPS on port 443
   dws serve gateway --bind :: --keys /etc/dws/keys --acme admin@example.org \\
@@ -202,8 +193,8 @@ Examples:
   dws serve gateway --port 80 --bind 0.0.0.0 --advertise www.example.org --keys ./keys \\
       --balancer tcp://192.0.2.10:5600
   dws serve gateway --mode proxy --public-url https://www.example.org --site www.example.org=/www
-""",
-)
+""")
+@serve.command(cls=grouped("--balancer --keys --bind --port --mode --hostname --acme", NODE_GROUPS))
 @_node_command("gateway")
 def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run an HTTP gateway, the entry point for browsers.
@@ -231,14 +222,11 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     return CombinedProcess(settings).serve()
 
 
-@serve.command(
-    cls=grouped("--balancer --keys --bind --port", NODE_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws serve s3
   dws serve s3 --bind 192.0.2.10 --keys /etc/dws/keys --tls-cert tls.pem --tls-key tls.key
-""",
-)
+""")
+@serve.command(cls=grouped("--balancer --keys --bind --port", NODE_GROUPS))
 @_node_command("s3")
 def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run an S3 gateway. Buckets are top-level folders, and objects are the files in them.
@@ -255,15 +243,12 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     return S3Process(build(S3GatewaySettings, values)).serve()
 
 
-@serve.command(
-    cls=grouped("--balancer --keys --bind --port", NODE_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws serve console
   dws serve console --bind :: --keys /etc/dws/keys --acme admin@example.org \\
       --console-hostname console.example.org
-""",
-)
+""")
+@serve.command(cls=grouped("--balancer --keys --bind --port", NODE_GROUPS))
 @_node_command("console")
 def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run the console, a web application for files, history, sites and access keys.
@@ -280,17 +265,13 @@ def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     return ConsoleProcess(build(ConsoleSettings, values, gateway_url=next(iter(urls), ""))).serve()
 
 
-@serve.command(
-    "app",
-    cls=grouped("--at --workers --reload --balancer --keys", NODE_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws serve app shop:app --at /shop
   dws serve app mysite.wsgi --at / --workers 4 -b tcp://192.0.2.10:5600 --bind 192.0.2.13 --keys ./keys
   dws serve app shop:app --at /shop --reload          during development
   dws serve app shop:app --at /shop --group east --hash-by cookie:account
-""",
-)
+""")
+@serve.command("app", cls=grouped("--at --workers --reload --balancer --keys", NODE_GROUPS))
 @click.argument("app", metavar="MODULE:NAME")
 @_app_options
 @click.option("--reload", is_flag=True, help="Restart when a Python file in the working directory changes.")

@@ -19,7 +19,7 @@ from dws.cli.nodes.node_settings import (
     resolve,
     warn_of_unused,
 )
-from dws.cli.option_groups import NODE_GROUPS, grouped
+from dws.cli.option_groups import NODE_GROUPS, examples, grouped
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
@@ -41,12 +41,10 @@ _ONLY_FLAGS: Final = {"serve.bind": "--host"} | {
 }
 
 
-@click.group(
-    epilog="""\b
-Examples:
+@examples("""
   dws cluster run                            four web servers and a gateway, data in ./dws-data
-"""
-)
+""")
+@click.group()
 def cluster() -> None:
     """Run a whole cluster on this host."""
 

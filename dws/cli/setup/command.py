@@ -10,7 +10,7 @@ from dws.backup.targets import Target
 from dws.cli import output
 from dws.cli.hosts.from_backup import recovery_options, recovery_request
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import NODE_GROUPS, grouped
+from dws.cli.option_groups import NODE_GROUPS, examples, grouped
 from dws.cli.session import Session, pass_session
 from dws.cli.setup import conversion, host_files, host_service, system
 from dws.cli.setup import options as flags
@@ -25,17 +25,14 @@ from dws.settings.resolution import SYSTEM_FILE
 _PROTECTIVE: Final = ("DWS_TLS_", "DWS_HTTPS", "DWS_ACME", "DWS_HTTP_BIND", "DWS_NO_HTTP")
 
 
-@click.command(
-    cls=grouped("--hostname --acme --join --private-address --disk", NODE_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws setup --acme you@example.org --hostname dws.example.org
   dws setup                           a new cluster, for a reverse proxy on this host
   dws setup --join INVITATION         on a new host, after `dws host invite` on another
   dws setup --disk /mnt/second/dws    also store files on another disk
   dws setup --from-backup s3://backups/dws
-""",
-)
+""")
+@click.command(cls=grouped("--hostname --acme --join --private-address --disk", NODE_GROUPS))
 @click.option(
     "--acme", metavar="EMAIL",
     help="Serve HTTPS on ports 443 and 80, with automatic certificates. This accepts the certificate"

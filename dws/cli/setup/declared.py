@@ -10,6 +10,7 @@ from msgspec import to_builtins
 
 from dws.cli import exits, output, prompts
 from dws.cli.local_path import PATH_TEXT
+from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.hazards import Consent, Hazard, Unsafe
 
@@ -21,13 +22,11 @@ if TYPE_CHECKING:
 _DONE: Final = {"add": "added", "change": "changed", "remove": "removed", "mark": "marked as declared"}
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws apply cluster.toml --dry-run
   dws apply cluster.toml --prune
-"""
-)
+""")
+@click.command()
 @click.argument("path", metavar="FILE", type=PATH_TEXT)
 @prompts.dry_run_option
 @click.option("--prune", is_flag=True, help="Also remove the domains and keys that the file has dropped.")

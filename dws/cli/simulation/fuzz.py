@@ -16,7 +16,7 @@ from typing import Any, Final
 import click
 
 from dws.cli import exits, output, times
-from dws.cli.option_groups import grouped
+from dws.cli.option_groups import examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import stacked
 from dws.errors import ConfigError
@@ -127,10 +127,7 @@ OPTION_GROUPS = {
 }
 
 
-@click.command(
-    cls=grouped("--seeds --start --jobs --all", OPTION_GROUPS),
-    epilog=f"""\b
-Examples:
+@examples(f"""
   dws sim fuzz --seeds 1000 --jobs 2
   dws sim fuzz --seeds 100 --start 4711 --servers 5 --faults crash,pause
   dws sim replay 4711 --trace
@@ -142,8 +139,8 @@ Faults:
 {_EXITS}
 
 The seed determines every setting that is not given as an option. docs/design/simulation.md explains how to
-debug a failing seed.""",
-)
+debug a failing seed.""")
+@click.command(cls=grouped("--seeds --start --jobs --all", OPTION_GROUPS))
 @click.option(
     "--seeds", type=click.IntRange(1, _SEEDS_MAX), default=100, show_default=True, help="Number of seeds."
 )

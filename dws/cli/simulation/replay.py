@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.cli import exits, output
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.option_groups import grouped
+from dws.cli.option_groups import examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.simulation.fuzz import OPTION_GROUPS, replay_seed, run_options
 from dws.errors import ConfigError
@@ -97,10 +97,7 @@ def _short(value: Any) -> str:
     return output.printable(repr(value))
 
 
-@click.command(
-    cls=grouped("--trace --events", OPTION_GROUPS),
-    epilog="""\b
-Examples:
+@examples("""
   dws sim replay 4711
   dws sim replay 4711 --trace
   dws sim replay 4711 --faults crash        the same seed with different faults
@@ -120,8 +117,8 @@ Exit codes:
    10  an invariant was violated
    11  the cluster did not converge after the faults ended
    12  a state machine raised an exception; for a recording, as in the original run
-   13  the replay differs from the recording, or the recording is damaged""",
-)
+   13  the replay differs from the recording, or the recording is damaged""")
+@click.command(cls=grouped("--trace --events", OPTION_GROUPS))
 @click.argument("what", metavar="SEED|FILE", type=PATH_TEXT)
 @click.option("--trace", is_flag=True, help="Print every message and event of a seed's run.")
 @click.option("--events", metavar="N[-N]", help="Print these recorded events and the node's outputs.")

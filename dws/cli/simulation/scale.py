@@ -7,6 +7,7 @@ import time
 import click
 
 from dws.cli import exits, output, times
+from dws.cli.option_groups import examples
 from dws.errors import ConfigError
 from dws.sim.environment.observer import BrokenInvariant
 from dws.sim.environment.options import NONE, REGIONS, Options
@@ -17,17 +18,15 @@ from dws.sim.scale import ScaleStage, run
 _MAXRSS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws sim scale
   dws sim scale --regions 10
   dws sim scale --servers 200 --pages 1000000 --seconds 10
 
 \b
 The cluster starts with its pages preloaded and uses the default production settings. The exit code is 0 on
-success, 10 if an invariant was violated, and 11 if the cluster did not converge."""
-)
+success, 10 if an invariant was violated, and 11 if the cluster did not converge.""")
+@click.command()
 @click.option("--servers", type=int, default=1000, show_default=True, help="Number of web servers.")
 @click.option("--pages", type=int, default=100_000, show_default=True, help="Total number of pages.")
 @click.option("--copies", type=int, default=2, show_default=True, help="Number of replicas of each page.")

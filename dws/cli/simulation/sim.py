@@ -5,6 +5,7 @@ from typing import Final
 import click
 
 from dws.cli.lazy_group import LazyGroup
+from dws.cli.option_groups import examples
 
 _COMMANDS: Final = {
     "fuzz": ("simulation.fuzz", "Check the cluster's invariants under random workloads and faults."),
@@ -14,15 +15,11 @@ _COMMANDS: Final = {
 }
 
 
-@click.group(
-    cls=LazyGroup,
-    sections={"Commands": _COMMANDS},
-    epilog="""\b
-Examples:
+@examples("""
   dws sim fuzz --seeds 1000 --jobs 2
   dws sim replay records/web-2-7.rec
   dws sim whatif --servers 500 --pages 1000000 --rate 10000 --skew zipf:1.1
-""",
-)
+""")
+@click.group(cls=LazyGroup, sections={"Commands": _COMMANDS})
 def sim() -> None:
     """Simulate a cluster in virtual time, or replay a node's recording."""

@@ -8,6 +8,7 @@ import msgspec
 
 from dws.cli import output, times
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 from dws.sim.studies.demand import RequestSchedule, recorded
@@ -17,9 +18,7 @@ from dws.sim.studies.whatif import PolicyResult, Study, StudyResult, run
 _SET_BY_TRACE: Final = ("rate", "skew", "pages", "requests")
 
 
-@click.command(
-    epilog="""\b
-Examples:
+@examples("""
   dws sim whatif --servers 8 --rate 4000 --service-time 1ms
   dws sim whatif --servers 500 --pages 1000000 --rate 10000 --skew zipf:1.1
   dws sim whatif --servers 12 --trace monday.trace --policy least-load,random --json
@@ -29,8 +28,8 @@ Every policy gets the same requests, pages and service times, generated from --s
 Servers are modelled as queues. Load tracking, policies and placement use the
 production code, and the balancer's load data is up to one heartbeat old.
 docs/design/simulation.md lists what the model leaves out.
-"""
-)
+""")
+@click.command()
 @click.option("--servers", type=int, metavar="N", help="Number of web servers.  [default: 5]")
 @click.option("--pages", type=int, metavar="N", help="Total number of pages.  [default: 10,000]")
 @click.option("--copies", type=int, metavar="N", help="Number of replicas of each page.  [default: 2]")
