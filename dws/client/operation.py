@@ -4,7 +4,7 @@ An operation is a state machine without I/O. Call `start`, then `answered`, `una
 is `finished`, with `result` or `error` set. Each of these methods returns the requests to send.
 """
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from math import inf
 from random import Random
@@ -14,10 +14,9 @@ from msgspec import Struct
 
 from dws.client.locations import Locations
 from dws.client.replica_weights import ReplicaWeights
-from dws.client.tickets import Tickets
 from dws.errors import DwsError, TimedOut, Unreachable
 from dws.primitives.plurals import names_text
-from dws.protocol.limits import DIRECT_MAX_BYTES, LIST_MAX_ENTRIES
+from dws.protocol.limits import BATCH_MAX_PAGES, DIRECT_MAX_BYTES, LIST_MAX_ENTRIES, RECEIPTS_MAX, TICKET_S
 from dws.protocol.messages import (
     Because,
     Error,
@@ -28,11 +27,15 @@ from dws.protocol.messages import (
     ServerRef,
     Stat,
     Stated,
+    Stored,
+    Ticket,
     Why,
 )
 from dws.protocol.places import nearness
 from patterns.line import Line
 
+#: The maximum number of unused tickets. Concurrent batches each bring one.
+_HELD_MAX: Final = 4
 #: A request to the balancer is resent if there is no reply for this long.
 BALANCER_TIMEOUT_S: Final = 1.0
 #: Extra timeout before the first reply, because connecting to a distant host takes four round trips.
@@ -45,6 +48,39 @@ _DISK_TIMEOUT_S: Final = 2.0
 #: because the server may be unreachable from this client only.
 _PENALTY_S: Final = 2.0
 _PENALTY_MAX_S: Final = 60.0
+
+
+class _Held(NamedTuple):
+    ticket: Ticket
+    until: float
+    changed: set[str]
+
+
+class _Tickets:
+    """A gateway's unused tickets, and the receipts that it has yet to pass on to the balancer."""
+
+    def __init__(self) -> None:
+        self.paused_until = -inf
+        self.receipts: deque[Stored] = deque(maxlen=RECEIPTS_MAX)
+        """The next request takes all receipts, so that those of each server reach the balancer in order."""
+        self._held: deque[_Held] = deque(maxlen=_HELD_MAX)
+
+    def add(self, ticket: Ticket, now: float) -> None:
+        self._held.append(_Held(ticket, now + TICKET_S / 2, set()))
+
+    def changed(self, names: Collection[str]) -> None:
+        """Note pages that this client has written, for which the balancer would refuse the held tickets."""
+        for held in self._held:
+            held.changed.update(names)
+        while self._held and len(self._held[0].changed) > BATCH_MAX_PAGES:
+            self._held.popleft()
+
+    def take(self, names: Collection[str], now: float) -> Ticket | None:
+        """Remove and return the newest ticket, if it is good for these pages."""
+        if not self._held or now < self.paused_until:
+            return None
+        ticket, until, changed = self._held.pop()
+        return ticket if now < until and changed.isdisjoint(names) else None
 
 
 class Send(Struct, gc=False):
@@ -85,7 +121,7 @@ class Directory:
         """False if the web servers should not count this client's downloads as visits."""
         self.is_node = False
         """True for a gateway. It has the node role, which some shortcuts for writes need."""
-        self.tickets = Tickets()
+        self.tickets = _Tickets()
         self.last_write = LastWrite(0, 0, -inf)
         self.is_on_own_host: Callable[[int], bool] = lambda server: False
         """Tells whether the web server with this number is known to be on the client's host."""

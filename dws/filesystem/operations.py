@@ -34,9 +34,15 @@ from dws.bulk.review import FileChange
 from dws.bulk.uploads import hidden_files
 from dws.client.results import PutResult
 from dws.errors import BadName
+from dws.filesystem.files import (
+    CompressedWriter,
+    FileWriter,
+    PageFile,
+    PageTransaction,
+    kept_metadata,
+    stale_cache_error,
+)
 from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
-from dws.filesystem.reading import PageFile, stale_cache_error
-from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
 from dws.hazards import Consent
 from dws.protocol.addresses import FILE, is_http_url, split_list
 from dws.protocol.messages import ABSENT, Record, Span

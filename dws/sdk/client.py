@@ -38,8 +38,7 @@ from dws.sdk.inputs.arguments import (
 )
 from dws.sdk.inputs.signatures import checked, checked_methods
 from dws.sdk.internals import Internals
-from dws.sdk.page_reader import OpenPage
-from dws.sdk.page_writer import PageWriter
+from dws.sdk.page_files import OpenPage, PageWriter
 from dws.sdk.paging import OnSkip, Pager, VersionPager, start_list
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, Result
 from dws.sdk.transport.thread_runner import Runner, complete

@@ -1,6 +1,11 @@
-"""A stored page as a buffered, seekable file that stays on one version.
+"""The buffered, seekable files that `Client.open` returns.
 
-Data is fetched and verified in chunks, and only when it is read. Sequential reads are served by read-ahead.
+A readable file stays on one version of its page. Data is fetched and verified in chunks, and only when it is
+read. Sequential reads are served by read-ahead.
+
+A writable file becomes a page when it is closed without an error. The data is collected in an unnamed
+temporary file and stored by one atomic put. The writer may therefore seek and take any amount of time, and
+the put can start again on another server if one fails.
 """
 
 import errno
@@ -9,19 +14,24 @@ import os
 import sys
 import warnings
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Final, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.client.download import Page, replaced
-from dws.client.read_ahead import ReadAhead
+from dws.client.results import PutResult
 from dws.errors import NotFound
+from dws.protocol.extras import pack_extra
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.sdk.calls import ClientCalls
+from dws.sdk.inputs.arguments import check_expiry, check_page_name
 from dws.sdk.inputs.signatures import checked
+from dws.sdk.inputs.sources import OpenFile
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.thread_runner import complete
 from patterns.pieces import Chunk
@@ -29,9 +39,42 @@ from patterns.pieces import Chunk
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
+#: After a jump, the length of the current sequential run is divided by this to give the read-ahead.
+_RUN_DIVISOR: Final = 4
 _BUFFER_BYTES: Final = 64 * KIB
 #: Formats such as ZIP and HDF5 alternate between an index and the data, so the last few chunks are cached.
 _CACHED_CHUNKS: Final = 4
+
+
+class ReadAhead:
+    """Decides how far one open file downloads beyond the bytes that its caller has asked for.
+
+    A file that is read from its beginning without a jump is streamed to its end. Once the caller has jumped,
+    the read-ahead is a fraction of the current sequential run. Random reads then fetch only their own chunks,
+    long runs still need few round trips, and the unused data is bounded by that fraction.
+
+    The first `fetched_bytes` were fetched on opening.
+    """
+
+    def __init__(self, size: int, fetched_bytes: int = 0) -> None:
+        self._size = size
+        self._run_start = 0
+        self._run_end = fetched_bytes
+        self._has_jumped = False
+
+    def advance(self, offset: int, wanted_end: int) -> int:
+        """Record that the chunk at `offset` is fetched, and return where a download that starts there ends.
+
+        `wanted_end` is the end of the caller's read. The result is a chunk boundary or the end of the file.
+        """
+        if offset != self._run_end:
+            self._run_start, self._has_jumped = offset, True
+        self._run_end = offset + CHUNK_BYTES
+        # Reading the first chunk alone is no sign of streaming: many formats start with a header.
+        if offset > 0 and not self._has_jumped:
+            return self._size
+        end = max(wanted_end, offset + (offset - self._run_start) // _RUN_DIVISOR)
+        return min(self._size, end + -end % CHUNK_BYTES)
 
 
 class _Download(Struct):
@@ -197,3 +240,99 @@ class OpenPage(io.BufferedReader):
                 warnings.warn(f"unclosed file {self.page.name}", ResourceWarning, stacklevel=2)
             finally:
                 self.close()
+
+
+class PageWriter(io.BufferedRandom):
+    """A binary file whose content is stored as a page by `close`. Create it with `Client.open`.
+
+    Nothing is stored if the file is closed because of an exception, or if it is never closed. `put` is the
+    client's method of that name.
+    """
+
+    _is_ready = False  # stays False if an argument is invalid
+
+    @checked
+    def __init__(
+        self, put: Callable[..., PutResult], name: str, *, content_type: str | None = None,
+        extra: Mapping[str, str] | None = None, copies: int | None = None, keep_s: float | None = None,
+        if_version: int | None = None, timeout_s: float = 60.0,
+    ) -> None:  # fmt: skip
+        import tempfile
+
+        # Check the arguments now, so that a mistake does not surface only after all the data is written.
+        check_page_name(name)
+        check_expiry(keep_s, {})
+        pack_extra(extra or {})
+        self._put = partial(
+            put, copies=copies, keep_s=keep_s, timeout_s=timeout_s,
+            content_types=None if content_type is None else {name: content_type},
+            extras=None if extra is None else {name: extra},
+            conditions=None if if_version is None else {name: if_version},
+        )  # fmt: skip
+        self._page_name = name
+        self._pid = os.getpid()
+        self._is_abandoned = False
+        self._exception_at_open = sys.exception()
+        self.result: PutResult | None = None
+        """The result of the put, once the page is stored."""
+        # On Windows, this is a wrapper that has the methods of a raw file.
+        super().__init__(cast(io.RawIOBase, tempfile.TemporaryFile(buffering=0, prefix="dws-")))  # noqa: SIM115
+        self._is_ready = True
+
+    def commit(self) -> None:
+        """Store the page and close the file, even while an exception is being handled. See `Client.put`."""
+        try:
+            self.flush()
+            is_large = self.raw.seek(0, os.SEEK_END) > CHUNK_BYTES
+            self.raw.seek(0)
+            self.result = self._put({self._page_name: OpenFile(self.raw) if is_large else self.raw.readall()})
+        finally:
+            self.discard()
+
+    def discard(self) -> None:
+        """Close the file without storing anything."""
+        # Do not flush: after a fork, that would write to the temporary file of the parent process.
+        self.raw.close()
+
+    def close(self) -> None:
+        """Store the page and close the file. If this returns, the page is stored, unless it was discarded.
+
+        Wrappers such as `io.TextIOWrapper` also call `close` when their `with` block fails. If an exception
+        is being handled, this method therefore discards the data and raises that exception again.
+        """
+        if self.closed or self._is_abandoned:
+            self.discard()
+            return
+        error = sys.exception()
+        if error is not None and error is not self._exception_at_open:
+            self.discard()
+            error.add_note(f"{self._page_name} was not stored because of this error; commit() would store it")
+            raise error
+        self._finish()
+
+    def _finish(self) -> None:
+        """Handle a close without an error."""
+        self.commit()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if error is not None:
+            self.discard()
+        elif not self.closed:
+            self._finish()
+
+    def _dealloc_warn(self, _source: object, /) -> None:
+        """Make `close` discard the data. A wrapper from `io` calls this when it is garbage-collected."""
+        if not (self.raw.closed or self._is_abandoned):
+            self._is_abandoned = True
+            # The user must notice the lost data, and Python hides a ResourceWarning by default.
+            if os.getpid() == self._pid:
+                warnings.warn(f"unclosed file {self._page_name} was not stored", RuntimeWarning, stacklevel=2)
+
+    def __del__(self) -> None:
+        if self._is_ready:
+            try:
+                self._dealloc_warn(self)
+            finally:
+                self.discard()

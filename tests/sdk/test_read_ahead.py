@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.client.read_ahead import ReadAhead
 from dws.protocol.limits import CHUNK_BYTES
+from dws.sdk.page_files import ReadAhead
 
 CHUNKS = 100
 
