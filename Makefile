@@ -37,7 +37,7 @@ CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.
           $(filter-out %/courier.py %/sender.py,$(wildcard dws/doctor/*.py dws/doctor/*/*.py)) \
           $(addprefix dws/runtime/files/,atomic_files.py memory_file.py store_directory.py) \
           $(addprefix dws/cli/,*.py backups deploys diagnostics files logins tenancy versions) \
-          $(patsubst %,dws/cli/%.py,hosts/invite hosts/ls hosts/remove nodes/keys nodes/maintenance nodes/rebalance) \
+          $(patsubst %,dws/cli/%.py,hosts/membership nodes/keys nodes/maintenance) \
           --exclude dws/backup/salvage
 
 .DEFAULT_GOAL := help

@@ -23,8 +23,8 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from dws import __version__
+from dws.cli.help_layout import grouped
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import grouped
 from dws.errors import ConfigError
 from dws.protocol.places import parse_place
 from loadgen.cli_reports import (

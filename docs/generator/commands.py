@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from dws.cli.lazy_group import FULL_HELP
+from dws.cli.help_layout import FULL_HELP
 from dws.cli.program import program
 from loadgen.cli import cli as loadgen
 

@@ -1,10 +1,10 @@
-"""The text that the history commands share: short lists, locks, and commands for the user to run later."""
+"""The text that commands on files and their history share: short lists, locks, and commands to run later."""
 
 from collections.abc import Iterable
 from typing import Final
 
 from dws.cli.session import Session
-from dws.primitives.printable import shell_word
+from dws.primitives.printable import printable, shell_word
 from dws.protocol.messages import ObjectLock
 from dws.settings.moments import moment_text
 
@@ -62,3 +62,28 @@ def lock_json(lock: ObjectLock | None) -> dict[str, object] | None:
         "retain_until": lock.retain_until or None,
         "legal_hold": lock.legal_hold,
     }
+
+
+class WrittenFiles:
+    """The number of written files, and the names of the first ones."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.replaced = 0
+        self._replaced_lines: list[str] = []
+        self._other_lines: list[str] = []
+
+    def add(self, name: str, *, is_replaced: bool) -> None:
+        self.count += 1
+        self.replaced += is_replaced
+        lines = self._replaced_lines if is_replaced else self._other_lines
+        if len(lines) < NAMES_SHOWN:
+            lines.append(printable(name) + " (replaced)" * is_replaced)
+
+    @property
+    def replaced_text(self) -> str:
+        return f", {self.replaced:,} replaced" if self.replaced else ""
+
+    def lines(self) -> list[str]:
+        """Return the names as indented lines, the replaced files first."""
+        return first_lines(self._replaced_lines + self._other_lines, self.count)

@@ -9,7 +9,7 @@ import click
 
 import dws
 from dws.cli import exits, output
-from dws.cli.lazy_group import LazyGroup
+from dws.cli.help_layout import LazyGroup, examples
 from dws.cli.session import Session, client_options, json_option
 from dws.hazards import Unsafe
 from dws.primitives.printable import printable
@@ -60,7 +60,7 @@ _SECTIONS: Final = {
         "backup": ("backups.backup", "Back up every file of a running cluster."),
         "backup-schedule": ("backups.schedule", "Make the cluster back itself up every day."),
         "backup-key": (
-            "backups.backup_key",
+            "backups.backup",
             "Create the recovery key of encrypted backups, and print it once.",
         ),
         "restore": ("backups.restore", "Restore files from a backup."),
@@ -73,14 +73,14 @@ _SECTIONS: Final = {
         "upgrade": ("upgrade.command", "Install another version of dws on this host, while it serves."),
         "config": ("hosts.config", "Show and change the settings that all hosts share."),
         "keys": ("nodes.keys", "Create, show and rotate the keys of a cluster."),
-        "completion": ("completion", "Print a shell's completion script."),
+        "completion": ("program", "Print a shell's completion script."),
     },
     "Operation": {
         "host": ("hosts.group", "Run a host, and invite, list and remove hosts."),
         "cluster": ("nodes.whole_cluster", "Run a whole cluster on this host."),
         "serve": ("nodes.serve", "Run a single node."),
         "node": ("nodes.maintenance", "Drain, pause, resume or remove a node."),
-        "rebalance": ("nodes.rebalance", "Spread files evenly over all web servers."),
+        "rebalance": ("nodes.maintenance", "Spread files evenly over all web servers."),
         "bulk": ("diagnostics.bulk", "List and abandon unfinished changes of many files."),
     },
     "Diagnostics": {
@@ -208,3 +208,21 @@ def _check_global_options(ctx: click.Context, name: str) -> None:
     for param in program.params:
         if param.name not in accepted and param.name in _SUBCOMMAND_OPTIONS and param.name in ctx.obj.flags:
             raise click.NoSuchOption(param.opts[-1], ctx=click.Context(command, ctx, name))
+
+
+@examples("""
+  dws completion bash >> ~/.bashrc
+  dws completion zsh > "${fpath[1]}/_dws"
+  dws completion fish > ~/.config/fish/completions/dws.fish
+""")
+@click.command()
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+@click.pass_context
+def completion(ctx: click.Context, shell: str) -> None:
+    """Print a shell's completion script."""
+    from click.shell_completion import get_completion_class
+
+    kind = get_completion_class(shell)
+    if kind is None:
+        raise click.UsageError(f"shell completion is not available for {shell}")
+    click.echo(kind(ctx.find_root().command, {}, "dws", "_DWS_COMPLETE").source())

@@ -14,8 +14,8 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
+from dws.cli.help_layout import grouped
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import grouped
 from dws.errors import ConfigError, DwsError
 from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES

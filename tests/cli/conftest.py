@@ -54,6 +54,5 @@ def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list:
         return result
 
     monkeypatch.setattr(client, "status", status)
-    for command in ("maintenance", "rebalance"):
-        monkeypatch.setattr(f"dws.cli.nodes.{command}._POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("dws.cli.nodes.maintenance._POLL_INTERVAL_S", 0.0)
     return results

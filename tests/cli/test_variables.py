@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from dws.cli.hosts import run_checks
+from dws.cli.hosts import run_settings
 from dws.cli.hosts.run_settings import read_provisions
 from dws.cli.nodes import whole_cluster
 from dws.cli.program import program
@@ -71,11 +71,11 @@ def test_invalid_variables_create_no_cluster_and_reveal_no_password(
 
 
 def test_only_a_new_host_refuses_an_anonymous_volume(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_checks, "is_anonymous_volume", lambda path: True)
+    monkeypatch.setattr(run_settings, "is_anonymous_volume", lambda path: True)
     with pytest.raises(Refused, match="mount a named volume"):
-        run_checks.check_directory(HostDirectory(Path("host")))
+        run_settings.check_directory(HostDirectory(Path("host")))
     monkeypatch.setattr(HostDirectory, "has_roster", lambda self: True)
-    run_checks.check_directory(HostDirectory(Path("host")))
+    run_settings.check_directory(HostDirectory(Path("host")))
 
 
 def test_command_and_data_of_minio_are_recognized() -> None:

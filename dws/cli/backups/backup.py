@@ -1,6 +1,8 @@
-"""The `dws backup` command, which copies every page of a running cluster to a directory or to S3."""
+"""`dws backup`, which copies every page of a cluster to a directory or to S3, and `dws backup-key`."""
 
+import os
 import shlex
+import sys
 import time
 from contextlib import ExitStack
 from functools import partial
@@ -9,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dws.auth.keys import ClusterKeys
 from dws.backup.ancestry import record
 from dws.backup.ancestry.rules import Verdict
 from dws.backup.ancestry.standing import SPARED_DAYS, Standing, standing_of
@@ -17,6 +20,7 @@ from dws.backup.base.manifest import BackupFooter
 from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up, prune
 from dws.backup.results import record_run
+from dws.backup.schedule.control import read_state
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import (
     Target,
@@ -27,13 +31,12 @@ from dws.backup.targets import (
     open_writer,
 )
 from dws.cli import exits, output, prompts
-from dws.cli.backups.backup_key import cluster_keys
-from dws.cli.backups.options import TARGET, check_endpoint
-from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
+from dws.cli.backups.options import TARGET, backup_key_option, check_endpoint, recovery_key
+from dws.cli.help_layout import CLIENT_GROUPS, examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
 from dws.doctor.rules.backup_bucket import bucket_warnings
-from dws.errors import ConfigError, DwsError, ErrorReason, NotAllowed, Unreachable
+from dws.errors import ConfigError, Conflict, DwsError, ErrorReason, NotAllowed, Unreachable
 from dws.hazards import ALLOW_LOSSES, Hazard, Unsafe
 from dws.protocol.names import BACKUP_KEY_PAGE
 from dws.protocol.roles import ADMIN
@@ -251,7 +254,7 @@ def _note_access_keys(session: Session, client: Client) -> None:
 def _write_key(session: Session, client: Client) -> "WriteKey":
     from dws.backup.key_record import load_write_key  # plain backups work without its libraries
 
-    return load_write_key(client, cluster_keys(session), session.key.server if session.key else b"")
+    return load_write_key(client, _cluster_keys(session), session.key.server if session.key else b"")
 
 
 def _report(session: Session, archive: BackupWriter, result: BackupResult) -> None:
@@ -329,3 +332,88 @@ def offer_takeover(client: Client, standing: Standing, *, take_over: bool, yes: 
         # A restored cluster may write in any case, so that a cron job with a read key survives a recovery.
         if not is_restored:
             raise
+
+
+@examples("""
+  dws backup-key                                        create the recovery key, and print it
+  dws backup-key --replace                              replace a key that was lost or stolen
+  dws backup-key --existing --backup-key recovery.txt   use a key that you already have
+""")
+@click.command("backup-key")
+@click.option(
+    "--replace", is_flag=True, help="Replace the cluster's key. Earlier backups still need the old one."
+)
+@click.option(
+    "--existing", is_flag=True, help="Use the key in DWS_BACKUP_KEY or --backup-key, not a new one."
+)
+@backup_key_option
+@client_command
+def backup_key(session: Session, /, replace: bool, existing: bool, backup_key: Path | None) -> None:
+    """Create the recovery key of encrypted backups, and print it once.
+
+    Keep the key away from the cluster, such as in a password manager. The cluster keeps only what it needs
+    to write backups, so nobody can restore them without this key.
+
+    Encrypted backups contain the cluster's key file. This command therefore needs that file.
+    """
+    check_libraries()
+    from dws.backup.encrypted.keys import RecoveryKey
+    from dws.backup.key_record import has_write_key, install_key
+
+    if backup_key and not existing:
+        raise click.UsageError("--backup-key requires --existing; a new key is printed on standard output")
+    if (key := recovery_key(backup_key) if existing else RecoveryKey.generate()) is None:
+        raise click.UsageError("--existing requires the recovery key in DWS_BACKUP_KEY or --backup-key")
+    keys, key_id = require_cluster_keys(session), key.write_key().id
+    with session.client() as client:
+        if (had_key := has_write_key(client)) and not replace:
+            raise Conflict(
+                "this cluster already has a recovery key, which cannot be shown again; if it is lost or"
+                " stolen, use --replace"
+            )
+        if existing:
+            install_key(client, key, keys, replace=replace)
+            session.print_result({"id": key_id}, f"backups are now encrypted for key {key_id}")
+            _check_schedule(client, keys)
+            return
+        # The key is printed first, so that the cluster never uses a key that nobody has.
+        session.print_result({"id": key_id, "key": key.text}, key.text)
+        sys.stdout.flush()
+        install_key(client, key, keys, replace=replace)
+    output.say(f"this is recovery key {key_id}; keep it away from the cluster, because it is not shown again")
+    if had_key:
+        output.warn(
+            "earlier backups need the old key, and new ones need a new prefix or directory; if the cluster"
+            " has a schedule, run `dws backup-schedule set` with a new prefix"
+        )
+
+
+def _check_schedule(client: Client, keys: ClusterKeys | None) -> None:
+    """Warn if the schedule's credentials were sealed with a key file that has been replaced."""
+    from dws.backup.schedule.target import stored_access
+
+    try:
+        if schedule := read_state(client).schedule:
+            stored_access(client, schedule, keys)
+    except DwsError as error:
+        output.warn(output.printable(f"scheduled backups will fail: {error}"))
+
+
+def require_cluster_keys(session: Session) -> ClusterKeys | None:
+    """Return the key file, or None for a cluster without keys. Raise NotAllowed if the file is missing."""
+    session.refuse_tunnel("it needs the cluster's key file")
+    keys = _cluster_keys(session)
+    if session.key and keys is None:
+        raise NotAllowed(
+            "this command needs the cluster's key file, not only a client key; run it on a host of the"
+            " cluster, or pass --keys FILE"
+        )
+    return keys
+
+
+def _cluster_keys(session: Session) -> ClusterKeys | None:
+    """Return the key file, if this run can read it and it belongs to the cluster of the client's key."""
+    if session.keys is None or session.key is None or not os.access(session.keys, os.R_OK):
+        return None
+    keys = ClusterKeys.load(session.keys)
+    return keys if keys.identity.public == session.key.server else None

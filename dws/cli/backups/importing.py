@@ -11,8 +11,8 @@ from dws.backup.encrypted.scratch import scratch_database
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.cli import exits, output, prompts
 from dws.cli.backups.options import check_endpoint
+from dws.cli.help_layout import examples
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.importing.iam import KeyChanges, KeyImport

@@ -21,7 +21,7 @@ from dws.backup.verify import find_damage
 from dws.cli import exits, output, prompts, times, trees
 from dws.cli.backups.backup import history_json, history_text
 from dws.cli.backups.options import TARGET, reading_options, recovery_key
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import IntegrityError

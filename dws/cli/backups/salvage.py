@@ -6,8 +6,8 @@ from typing import Final
 import click
 
 from dws.cli import exits, output
+from dws.cli.help_layout import examples
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 

@@ -16,10 +16,9 @@ from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import check_libraries, survey_bucket
 from dws.balancer.backup_scheduler import next_start
 from dws.cli import exits, output, prompts
-from dws.cli.backups.backup import offer_takeover, takeover_options
-from dws.cli.backups.backup_key import require_cluster_keys
+from dws.cli.backups.backup import offer_takeover, require_cluster_keys, takeover_options
 from dws.cli.backups.options import check_endpoint
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
 from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError

@@ -8,11 +8,10 @@ import click
 
 from dws.access.password_settings import setting_for
 from dws.cli import output, prompts, times
-from dws.cli.deploys.certificate_wait import wait_for_hosts
+from dws.cli.help_layout import examples, grouped
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import examples, grouped
 from dws.cli.session import Session, client_command, json_option, pass_session, setting_options, stacked
-from dws.cli.tenancy.certificates import certificate_option
+from dws.cli.tenancy.certificates import certificate_option, wait_for_hosts
 from dws.primitives.pasted import checked_text
 from dws.primitives.units import is_off
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S

@@ -11,15 +11,14 @@ from msgspec.structs import asdict
 
 from dws.access.visibility import Visibility, opened_examples, published_at, visibility
 from dws.cli import output, prompts, released, times, windows
-from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
+from dws.cli.help_layout import CLIENT_GROUPS, examples, grouped
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.cli.tenancy.certificates import certificate_option
+from dws.cli.tenancy.certificates import certificate_option, wait_for_certificates
 from dws.deploy.deploy import not_fatal
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.review import Changes

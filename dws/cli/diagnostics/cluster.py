@@ -1,4 +1,4 @@
-"""The `dws status` and `dws why` commands. overview.py has the status of a cluster of hosts."""
+"""The `dws status` and `dws why` commands. doctor.py has the status of a cluster of hosts."""
 
 import re
 import sys
@@ -10,9 +10,9 @@ from typing import Final
 import click
 
 from dws.cli import exits, output, released
-from dws.cli.diagnostics.doctor import explain_outage
-from dws.cli.diagnostics.overview import Inspector, overview_text, space_lines
-from dws.cli.option_groups import examples
+from dws.cli.diagnostics.doctor import Inspector, explain_outage, overview_text, space_lines
+from dws.cli.help_layout import examples
+from dws.cli.nodes.maintenance import rebalance_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.client.tunnel import GATEWAYS_BALANCER
@@ -36,7 +36,6 @@ from dws.protocol.messages import (
     Choice,
     ClusterStatus,
     FrontEndStatus,
-    RebalanceStatus,
     SeparationStatus,
     ServerStatus,
     to_plain,
@@ -295,19 +294,6 @@ def _hot_text(status: ClusterStatus) -> Iterator[str]:
         yield f"{output.printable(page.name)}: {visits} per period, {page.copies} of {page.wanted} copies"
     if len(status.hot) > _HOT_LISTED:
         yield f"and {output.counted(len(status.hot) - _HOT_LISTED, 'more file')}"
-
-
-def rebalance_text(status: RebalanceStatus) -> str:
-    """Describe the progress of a rebalance. Return "" if none was started."""
-    if not (status.running or status.text):
-        return ""
-    parts = [f"{output.pages_text(status.copied)}, {output.bytes_text(status.copied_bytes)} copied"]
-    if status.running and status.pages_s:
-        parts.append(f"{status.pages_s:,.0f} files/s")
-    parts.append(f"uneven by {status.uneven:.0%}")
-    if status.text:
-        parts.append(status.text if status.running else f"ended: {status.text}")
-    return ", ".join(parts)
 
 
 def _note(server: ServerStatus) -> str:

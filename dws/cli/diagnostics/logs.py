@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dws.cli import exits, output
 from dws.cli.gateway_reports import fetch_logs
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
 from dws.cli.session import Session, json_option, pass_session, setting_options
 from dws.cli.times import since_option
 from dws.errors import BadName, NotAllowed, TimedOut, TryAgain, Unavailable, Unreachable

@@ -9,8 +9,8 @@ from typing import Any, Final
 import click
 
 from dws.cli import output, times
+from dws.cli.help_layout import examples
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command
 from dws.client.trace import (
     BALANCER,

@@ -16,9 +16,9 @@ from blake3 import blake3
 from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.files import name_hints
 from dws.cli.files.pages import pages_within
-from dws.cli.files.written_files import WrittenFiles
+from dws.cli.help_layout import examples
+from dws.cli.history_text import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, text_command
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavailable

@@ -12,8 +12,8 @@ from dws.bulk.moves.survey import plan_move
 from dws.bulk.record import Busy
 from dws.cli import exits, output, prompts, trees
 from dws.cli.files import name_hints
+from dws.cli.help_layout import examples
 from dws.cli.history_text import command_text
-from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import BadName, NotAllowed, NotFound, Refused

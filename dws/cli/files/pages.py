@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dws.cli import output, prompts, times, trees
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import NotFound, Refused

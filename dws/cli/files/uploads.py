@@ -20,9 +20,9 @@ from dws.bulk.uploads import check_patterns, hidden_files
 from dws.cli import output, prompts, times, trees, windows
 from dws.cli.files import mirror, put_target
 from dws.cli.files.undo_notes import UndoNote
-from dws.cli.files.written_files import WrittenFiles
+from dws.cli.help_layout import CLIENT_GROUPS, examples, grouped
+from dws.cli.history_text import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
 from dws.deploy.project import config_above, read_rules

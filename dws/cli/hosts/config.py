@@ -11,9 +11,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.cli import exits, output
+from dws.cli.help_layout import examples
 from dws.cli.hosts.connection import host_command, host_directory, observed
 from dws.cli.nodes.node_settings import check_roots
-from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, warn_of_unit
 from dws.errors import ConfigError, Conflict

@@ -4,17 +4,16 @@ from typing import Final
 
 import click
 
-from dws.cli.lazy_group import LazyGroup
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import LazyGroup, examples
 from patterns.zeromq import interrupts
 
 _COMMANDS: Final = {
     "run": ("hosts.run", "Run everything that this host needs."),
     "ready": ("hosts.ready", "Check that this host is serving."),
-    "invite": ("hosts.invite", "Print an invitation with which another host can join."),
-    "ls": ("hosts.ls", "List the hosts, and say which failures the cluster survives."),
-    "remove": ("hosts.remove", "Remove a live or dead host from the cluster."),
-    "renumber": ("hosts.renumber", "Reconnect the hosts after all their addresses have changed."),
+    "invite": ("hosts.membership", "Print an invitation with which another host can join."),
+    "ls": ("hosts.membership", "List the hosts, and say which failures the cluster survives."),
+    "remove": ("hosts.membership", "Remove a live or dead host from the cluster."),
+    "renumber": ("hosts.membership", "Reconnect the hosts after all their addresses have changed."),
     "recover": ("hosts.recover", "Continue on this host after the other voting hosts were lost."),
 }
 

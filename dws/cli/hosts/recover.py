@@ -11,8 +11,8 @@ from dws.auth.keys import ClusterKeys, admin_key
 from dws.catalog.disk import freshness
 from dws.catalog.disk.copy_store import CLOSURE_REQUEST
 from dws.cli import exits, output
+from dws.cli.help_layout import examples
 from dws.cli.hosts.connection import host_command, saved_host
-from dws.cli.option_groups import examples
 from dws.cli.prompts import confirm, preview, require_terminal, yes_option
 from dws.cli.session import Session
 from dws.errors import Refused, TimedOut, TryAgain, Unreachable

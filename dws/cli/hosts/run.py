@@ -12,18 +12,22 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dws.cli import exits, output
-from dws.cli.hosts.from_backup import pending_recovery, recovery_options, recovery_request, report_recovered
-from dws.cli.hosts.run_checks import (
+from dws.cli.backups.options import pending_recovery, recovery_options, recovery_request, report_recovered
+from dws.cli.help_layout import NODE_GROUPS, examples, grouped
+from dws.cli.hosts.run_settings import (
     check_address,
     check_directory,
     check_minio_variables,
     check_minio_volumes,
     check_new_host,
     check_settings,
+    check_variables,
+    given,
+    hide_secrets,
+    host_flags,
+    host_options,
 )
-from dws.cli.hosts.run_settings import check_variables, given, hide_secrets, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
-from dws.cli.option_groups import NODE_GROUPS, examples, grouped
 from dws.cli.session import Session, pass_session
 from dws.doctor.alerts.watching.host_watcher import HostWatcher
 from dws.errors import ConfigError

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from dws.auth import sending
 from dws.auth.profiles import Login, Profiles, load_profiles, profiles_file, save_profiles
 from dws.cli import output, prompts
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
 from dws.cli.session import Decorator, Session, json_option, pass_session, setting_option
 from dws.cli.tenancy.credential_files import credential_text, read_credentials
 from dws.errors import ConfigError, GatewayUnreachable, Unreachable

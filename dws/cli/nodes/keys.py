@@ -7,8 +7,8 @@ from typing import Final
 import click
 
 from dws.cli import output
+from dws.cli.help_layout import examples
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import examples
 from dws.cli.session import Session, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError

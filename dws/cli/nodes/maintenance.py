@@ -1,25 +1,38 @@
-"""The `dws node` commands: drain, pause, resume and forget.
+"""The commands for maintenance: `dws node drain`, `pause`, `resume` and `forget`, and `dws rebalance`.
 
-All four apply to web servers. Apps can also be drained and resumed, and balancers and front ends can be
-forgotten. The balancer performs a drain, so a drain continues if the command exits.
+All apply to web servers. Apps can also be drained and resumed, and balancers and front ends can be forgotten.
+The balancer performs a drain or a rebalance, so either continues if the command exits. A restarted balancer
+forgets a rebalance, so a waiting command starts it again.
 """
 
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from dws.cli import exits, output
+from dws.cli.help_layout import examples
 from dws.cli.history_text import command_text
-from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.times import seconds_up_to
 from dws.doctor.rules.app_summary import summarize_apps
 from dws.errors import Refused, TimedOut, Unreachable
 from dws.protocol.capacity import is_emptied
-from dws.protocol.messages import AWAY, CONTESTED, DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
+from dws.protocol.messages import (
+    AWAY,
+    CONTESTED,
+    DEAD,
+    ClusterStatus,
+    Maintained,
+    RebalanceStatus,
+    ServerStatus,
+    to_plain,
+)
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
 
 _POLL_INTERVAL_S: Final = 0.5
 _PAUSE_MAX_S: Final = 86_400
@@ -261,3 +274,80 @@ def _means_front_end(name: str, status: ClusterStatus) -> bool:
     if not others_down:
         return bool(front_ends_down)
     return any(front_ends_down) and not any(others_down)
+
+
+@examples("""
+  dws rebalance              wait until each server stores about its fair share
+  dws rebalance --no-wait    start and return; `dws status` shows the progress
+  dws rebalance --stop       stop moving files
+""")
+@click.command()
+@click.option("--stop", is_flag=True, help="Stop a running rebalance.")
+@click.option("--no-wait", is_flag=True, help="Return as soon as the rebalance has started.")
+@client_command
+def rebalance(session: Session, /, stop: bool, no_wait: bool) -> int:
+    """Spread files evenly over all web servers.
+
+    Use this after adding servers. Each server's target is the average amount of data, unless keeping copies
+    in separate failure domains requires more or less. For example, with two regions, a server that is alone
+    in its region stores every file.
+
+    A new copy is created before an old one is deleted. Repairs take priority, and a rebalance uses the same
+    limits on concurrent copies. Ctrl-C stops waiting, but the rebalance continues until `dws rebalance
+    --stop`.
+    """
+    with session.client() as client:
+        status = client.rebalance(stop=stop)
+        if stop or no_wait:
+            session.print_result(to_plain(status), "rebalance stopped" if stop else "rebalance started")
+            return exits.OK
+        try:
+            with ProgressBar("rebalance") as bar:
+                status = _wait_for_rebalance(session, client, bar)
+        except KeyboardInterrupt:
+            output.say("the rebalance continues; stop it with `dws rebalance --stop`")
+            raise
+    if not session.json:
+        output.data(rebalance_text(status))
+    return exits.OK
+
+
+def _wait_for_rebalance(session: Session, client: "Client", bar: ProgressBar) -> RebalanceStatus:
+    epoch = 0
+    while True:
+        try:
+            status = client.status()
+            if epoch and status.epoch != epoch:
+                client.rebalance()
+                status = client.status()
+        except (Unreachable, TimedOut) as error:
+            bar.report(f"still trying: {error}")
+            continue
+        epoch = status.epoch
+        if session.json:
+            output.emit_json_line(to_plain(status.rebalance))
+        elif status.rebalance.running:
+            bar.report(rebalance_text(status.rebalance), status.rebalance.copied, note=_progress_note(status))
+        if not status.rebalance.running:
+            return status.rebalance
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def rebalance_text(status: RebalanceStatus) -> str:
+    """Describe the progress of a rebalance. Return "" if none was started."""
+    if not (status.running or status.text):
+        return ""
+    parts = [f"{output.pages_text(status.copied)}, {output.bytes_text(status.copied_bytes)} copied"]
+    if status.running and status.pages_s:
+        parts.append(f"{status.pages_s:,.0f} files/s")
+    parts.append(f"uneven by {status.uneven:.0%}")
+    if status.text:
+        parts.append(status.text if status.running else f"ended: {status.text}")
+    return ", ".join(parts)
+
+
+def _progress_note(status: ClusterStatus) -> str:
+    """Return what the progress bar shows after the number of copied pages."""
+    to_drop = f"{status.repair.surplus:,} to drop" if status.repair.surplus else ""
+    parts = [f"uneven by {status.rebalance.uneven:.0%}", to_drop, status.rebalance.text]
+    return ", ".join(filter(None, parts))

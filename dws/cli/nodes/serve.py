@@ -16,21 +16,22 @@ import click
 
 from dws.auth.profiles import has_profiles
 from dws.cli import times
+from dws.cli.help_layout import NODE_GROUPS, examples, grouped
 from dws.cli.local_path import LocalPath
 from dws.cli.nodes.node_settings import (
     Values,
     build,
     check_http_files,
     gateway_port,
+    group_option,
+    hash_by_option,
     https_settings,
     node_options,
     refuse_root,
     resolve,
     warn_of_unused,
 )
-from dws.cli.option_groups import NODE_GROUPS, examples, grouped
 from dws.cli.session import Decorator, Session, pass_session, stacked
-from dws.cli.tenancy.group_options import group_option, hash_by_option
 from dws.errors import ConfigError, DwsError
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
 from dws.protocol.limits import PROXY_TIMEOUT_S

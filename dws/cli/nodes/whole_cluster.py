@@ -9,6 +9,7 @@ from typing import Final, cast
 import click
 
 from dws.cli import exits, output
+from dws.cli.help_layout import NODE_GROUPS, examples, grouped
 from dws.cli.local_path import PATH_TEXT, LocalPath
 from dws.cli.nodes.node_settings import (
     check_http_files,
@@ -19,7 +20,6 @@ from dws.cli.nodes.node_settings import (
     resolve,
     warn_of_unused,
 )
-from dws.cli.option_groups import NODE_GROUPS, examples, grouped
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory

@@ -16,7 +16,7 @@ from msgspec import Struct
 import dws
 from dws.auth.keys import ClusterKeys
 from dws.cli import output
-from dws.cli.hosts.run_checks import check_address, check_settings
+from dws.cli.hosts.run_settings import check_address, check_settings
 from dws.cli.setup import host_files, services, system
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.services import BALANCER, GATEWAY, WEBSERVER, client_for, gateway_values, role_of

@@ -9,8 +9,8 @@ import click
 from msgspec import to_builtins
 
 from dws.cli import exits, output, prompts
+from dws.cli.help_layout import examples
 from dws.cli.local_path import PATH_TEXT
-from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.hazards import Consent, Hazard, Unsafe
 

@@ -7,8 +7,7 @@ from typing import NamedTuple
 from zmq.utils import z85
 
 from dws.auth.keys import ClusterKeys
-from dws.cli.hosts.run_checks import check_address, check_settings
-from dws.cli.hosts.run_settings import host_options
+from dws.cli.hosts.run_settings import check_address, check_settings, host_options
 from dws.cli.session import Session
 from dws.cli.setup import host_files, services, settings_file, system
 from dws.cli.setup.services import Front

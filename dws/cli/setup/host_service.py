@@ -15,15 +15,15 @@ from dws.auth.keys import ClusterKeys, admin_key
 from dws.backup.recovery.completion import complete
 from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
 from dws.cli import output
-from dws.cli.deploys.certificate_wait import wait_for_hosts
-from dws.cli.hosts.from_backup import pending_recovery, report_recovered
+from dws.cli.backups.options import pending_recovery, report_recovered
 from dws.cli.nodes.node_settings import Values
 from dws.cli.progress import ProgressBar
-from dws.cli.setup import host_files, packaged_etcd, system
+from dws.cli.setup import host_files, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
-from dws.cli.setup.services import Front, wait_for_web_servers
+from dws.cli.setup.services import Front, disable_unused_etcd, wait_for_web_servers
 from dws.cli.setup.settings_file import DIRECTORY, Options
 from dws.cli.tenancy.access_keys import print_credentials
+from dws.cli.tenancy.certificates import wait_for_hosts
 from dws.errors import DwsError, Refused
 from dws.host.agent.founding import found
 from dws.host.agent.options import HostOptions
@@ -183,7 +183,7 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
         report_recovered(recovery)
     seen = _wait_until_ready(options.copies)
     if not seen.roster.external_peers:
-        packaged_etcd.disable_if_unused()
+        disable_unused_etcd()
     with open_roster() as store:
         if options.is_private_by_default is not None:
             _apply_default(store.client, options.is_private_by_default, is_new=saved is None)

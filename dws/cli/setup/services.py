@@ -1,20 +1,26 @@
 """The systemd services of a machine: their names, their ports, and the cluster that they belong to."""
 
+import re
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import psutil
+import urllib3
 
 from dws.auth.keys import admin_key
+from dws.cli import output
 from dws.cli.nodes.node_settings import Values, gateway_port, https_settings, resolve
 from dws.cli.session import Session
+from dws.cli.setup import system
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, Unreachable
-from dws.installation.units import HOST
+from dws.installation.units import HOST, systemctl, unit_property
 from dws.protocol.messages import JOINING, ClusterStatus
 from dws.sdk.client import Client, connect
 from dws.settings.resolution import Settings
+from dws.stores.etcd.address import PORT
 from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
 from patterns.address import Address
 
@@ -28,6 +34,11 @@ WEBSERVER: Final = "dws-webserver@"
 _JOINING_TIMEOUT_S: Final = 20.0
 _REQUEST_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.2
+_ETCD_UNIT: Final = "etcd"
+_ETCD_SETTINGS: Final = Path("/etc/default/etcd")
+#: Exists once dws has disabled etcd.service. If the service runs again, somebody wants it.
+_ETCD_DISABLED: Final = Path("/etc/dws/etcd-service-disabled")
+_ETCD_TIMEOUT_S: Final = 5.0
 
 
 def gateway_values(settings: Settings) -> Values:
@@ -115,3 +126,44 @@ def client_for(settings: Settings, timeout_s: float = _REQUEST_TIMEOUT_S) -> Cli
 def status_of(settings: Settings) -> ClusterStatus:
     with client_for(settings) as client:
         return client.status()
+
+
+def disable_unused_etcd() -> None:
+    """Stop etcd.service if it has no settings and no clients, and has never stored a key.
+
+    Debian starts that service when its package is installed, but dws needs only the package's program.
+    """
+    if _ETCD_DISABLED.exists() or not system.is_active(_ETCD_UNIT):
+        return
+    if _is_etcd_configured() or _etcd_has_clients() or _etcd_may_have_data():
+        return
+    systemctl("disable", "--quiet", "--now", _ETCD_UNIT)
+    _ETCD_DISABLED.touch()
+    output.say("disabled the empty etcd.service, because dws starts its own etcd when it needs one")
+
+
+def _is_etcd_configured() -> bool:
+    if not unit_property(_ETCD_UNIT, "FragmentPath").startswith(("/lib/", "/usr/lib/")):
+        return True
+    if any(unit_property(_ETCD_UNIT, name) for name in ("DropInPaths", "RequiredBy", "BoundBy")):
+        return True
+    return re.search(r"^\s*\w", system.read(_ETCD_SETTINGS), re.M) is not None
+
+
+def _etcd_has_clients() -> bool:
+    # etcd also connects to itself.
+    etcd = int(unit_property(_ETCD_UNIT, "MainPID"))
+    return any(
+        each.status == psutil.CONN_ESTABLISHED and each.raddr and each.raddr.port == PORT and each.pid != etcd
+        for each in psutil.net_connections("tcp")
+    )
+
+
+def _etcd_may_have_data() -> bool:
+    """Return False only if etcd's revision shows that no key was ever written."""
+    try:
+        with urllib3.HTTPConnectionPool("127.0.0.1", PORT, timeout=_ETCD_TIMEOUT_S, retries=False) as etcd:
+            reply = etcd.request("POST", "/v3/kv/range", json={"key": "AA=="})
+        return int(reply.json()["header"]["revision"]) > 1
+    except (urllib3.exceptions.HTTPError, ValueError, KeyError):
+        return True

@@ -1,4 +1,4 @@
-"""The `dws sim fuzz` command, and the replay of a single seed for `dws sim replay`."""
+"""The commands `dws sim fuzz` and `dws sim replay`, which replays a seed or a recording of a real node."""
 
 import gc
 import json
@@ -11,17 +11,23 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import click
+from msgspec import Struct
 
 from dws.cli import exits, output, times
-from dws.cli.option_groups import examples, grouped
+from dws.cli.help_layout import examples, grouped
+from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import stacked
 from dws.errors import ConfigError
+from dws.nodes.source_digest import source_digest
+from dws.recording.frames import BalancerStart, WebServerStart
 from dws.sim.environment.options import ALL_FAULTS, FAULTS, PLACES, Options, drawn, mixes_in_history
 from dws.sim.fuzz import EXIT_CODES, OK, RunResult, run
+from dws.sim.incident import Player, ReplayResult, ReplayStep
 from dws.sim.narrator import narrate
 
 #: A random first seed is below this limit, so that seeds are short enough to type.
@@ -43,6 +49,10 @@ Exit codes:
    10  an invariant was violated
    11  the cluster did not converge after the faults ended
    12  a state machine raised an exception"""
+CRASHED: Final = 12
+DIFFERS: Final = 13
+_TEXT_MAX: Final = 300
+_BYTES_SHOWN: Final = 8
 
 
 def _line_rate(text: str) -> float:
@@ -62,7 +72,7 @@ def _faults(text: str) -> tuple[str, ...]:
 
 _time_option: Final = partial(click.option, metavar="TIME", type=times.short_duration)
 #: Flags that override the values derived from a seed. Their names match dws.sim.environment.options.Options.
-run_options: Final = stacked(
+_run_options: Final = stacked(
     click.option("--servers", type=int, metavar="N", help="Number of web servers."),
     click.option("--balancers", type=int, metavar="N", help="Number of balancers; several use etcd."),
     click.option("--clients", type=int, metavar="N", help="Number of simulated clients."),
@@ -118,7 +128,7 @@ def _as_flags(overrides: dict[str, Any]) -> list[str]:
     return argv
 
 
-OPTION_GROUPS = {
+_OPTION_GROUPS = {
     "Cluster": "--servers --balancers --copies --policy --places --regions --hwm --log",
     "Workload": "--seconds --clients --callers --pages --think --large --rebalance --max-stale --hot"
     " --spans --history",
@@ -140,7 +150,7 @@ Faults:
 
 The seed determines every setting that is not given as an option. docs/design/simulation.md explains how to
 debug a failing seed.""")
-@click.command(cls=grouped("--seeds --start --jobs --all", OPTION_GROUPS))
+@click.command(cls=grouped("--seeds --start --jobs --all", _OPTION_GROUPS))
 @click.option(
     "--seeds", type=click.IntRange(1, _SEEDS_MAX), default=100, show_default=True, help="Number of seeds."
 )
@@ -150,7 +160,7 @@ debug a failing seed.""")
 )
 @click.option("--all", "play_all", is_flag=True, help="Continue after a failure.")
 @click.option("--lines", is_flag=True, hidden=True, help="Print one line of JSON for each seed.")
-@run_options
+@_run_options
 def fuzz(seeds: int, start: int | None, jobs: int, play_all: bool, lines: bool, **overrides: Any) -> int:
     """Run many simulations with random workloads and faults, and check the cluster's invariants."""
     if start is None:
@@ -241,7 +251,7 @@ def _cpu_s() -> float:
     return times.user + times.system + times.children_user + times.children_system
 
 
-def replay_seed(seed: int, trace: bool, overrides: dict[str, Any]) -> int:
+def _replay_seed(seed: int, trace: bool, overrides: dict[str, Any]) -> int:
     """Run one seed again, print the result, and return the exit code."""
     options = _options_for(seed, overrides)
     output.data(f"seed {seed}: {options.text()}")
@@ -260,3 +270,119 @@ def _show_verdict(found: RunResult) -> None:
         f"{what}\n{found.calls} calls, {found.faults} faults, {found.at_s:.3f} s, {found.event} events"
     )
     output.data(f"digest {found.digest}")
+
+
+def _replay_file(path: Path, events: tuple[int, int] | None) -> int:
+    """Replay a recording, print the events in the inclusive range `events`, and return the exit code."""
+    with path.open("rb") as file:
+        try:
+            player = Player(file.read)
+        except ConfigError as error:
+            raise ConfigError(f"{path}: {error}") from None
+        output.data(_start_text(player.start))
+        if player.start.code != source_digest():
+            output.warn("this recording was made by a different version of the code; the replay may differ")
+        with ProgressBar("replay", unit="event", prints_data=events is not None) as bar:
+            for step in bar.counting(player):
+                if events is not None and events[0] <= step.number <= events[1]:
+                    output.data(_step_text(step, player))
+    output.data(_verdict_text(player.verdict))
+    if player.verdict.fault:
+        if player.last is not None and player.last.number == player.verdict.number:
+            output.data(f"result in this replay:\n{_step_text(player.last, player)}")
+        output.say(f"dws: error: event {player.verdict.number}: {player.verdict.fault}")
+        return DIFFERS
+    return CRASHED if player.verdict.crash else exits.OK
+
+
+def _events_of(text: str) -> tuple[int, int]:
+    """Parse an event range such as `120` or `120-130`. Raise click.UsageError if it is invalid."""
+    first, _, last = text.partition("-")
+    if not (first.isdecimal() and (last or first).isdecimal()) or int(first) > int(last or first):
+        raise click.UsageError(f"--events {text!r}: expected a number or a range such as 120-130")
+    return int(first), int(last or first)
+
+
+def _start_text(start: BalancerStart | WebServerStart) -> str:
+    name = getattr(start, "name", "balancer")
+    what = f"{output.printable(name)}, dws {start.software}, recorded from {output.time_text(start.started)}"
+    head = getattr(start, "head", None)
+    return f"{what}: cluster {head.cluster.hex()[:8]}, epoch {head.epoch}" if head is not None else what
+
+
+def _verdict_text(verdict: ReplayResult) -> str:
+    played = f"{verdict.events:,} events over {output.duration_text(verdict.seconds)}"
+    if verdict.fault:
+        return f"differs   at event {verdict.number:,}, after {played} that matched the recording"
+    same = f"as recorded: {played}, {verdict.effects:,} effects"
+    if verdict.crash:
+        crash = output.printable(verdict.crash)
+        return f"failed    {same}; the last event raises the same exception as in the recording: {crash}"
+    return f"{same}; the recording ends: {output.printable(verdict.end)}"
+
+
+def _step_text(step: ReplayStep, player: Player) -> str:
+    lines = [f"event {step.number} at {step.now - player.start.now:.6f} s: {_text(step.event)}"]
+    lines += [f"    {_text(effect)}" for effect in step.effects]
+    if step.raised:
+        lines.append(f"    failed: {output.printable(step.raised)}")
+    return "\n".join(lines)
+
+
+def _text(value: Any) -> str:
+    """Format a value like a Python expression, truncating long bytes and long output."""
+    text = _short(value)
+    return text if len(text) <= _TEXT_MAX else f"{text[:_TEXT_MAX]}…"
+
+
+def _short(value: Any) -> str:
+    if isinstance(value, bytes | bytearray | memoryview):
+        shown = bytes(value[:_BYTES_SHOWN]).hex()
+        return shown if len(value) <= _BYTES_SHOWN else f"{shown}… ({len(value):,} bytes)"
+    if isinstance(value, Struct):
+        fields = (f"{name}={_short(getattr(value, name))}" for name in value.__struct_fields__)
+        return f"{type(value).__name__}({', '.join(fields)})"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_short, value))}]"
+    return output.printable(repr(value))
+
+
+@examples("""
+  dws sim replay 4711
+  dws sim replay 4711 --trace
+  dws sim replay 4711 --faults crash        the same seed with different faults
+  dws sim replay records/web-2-7.rec        a recording from a node started with --record
+  dws sim replay records/balancer-3.rec --events 120-130
+
+\b
+A seed's options are printed first; command-line options override them.
+The digest covers the whole trace: runs with the same digest are identical.
+Replay a recording with the dws version that made it. docs/design/simulation.md
+describes what a recording contains.
+
+\b
+Exit codes:
+    0  no failure was found; for a recording, every effect matches
+    2  invalid usage, or the file is not a recording
+   10  an invariant was violated
+   11  the cluster did not converge after the faults ended
+   12  a state machine raised an exception; for a recording, as in the original run
+   13  the replay differs from the recording, or the recording is damaged""")
+@click.command(cls=grouped("--trace --events", _OPTION_GROUPS))
+@click.argument("what", metavar="SEED|FILE", type=PATH_TEXT)
+@click.option("--trace", is_flag=True, help="Print every message and event of a seed's run.")
+@click.option("--events", metavar="N[-N]", help="Print these recorded events and the node's outputs.")
+@_run_options
+def replay(what: str, trace: bool, events: str | None, **overrides: Any) -> int:
+    """Replay a simulation seed or a node's recording, reproducing exactly the same events."""
+    if what.isascii() and what.isdecimal():
+        if events is not None:
+            raise click.UsageError("--events is for recordings; use --trace to see the events of a seed")
+        return _replay_seed(int(what), trace, overrides)
+    path = Path(what)
+    if not path.is_file():
+        raise click.UsageError(f"{what!r} is neither a seed nor a file")
+    seed_only = ["trace"] * trace + [name for name, value in overrides.items() if value is not None]
+    if seed_only:
+        raise click.UsageError(f"these options apply only to seeds, not recordings: {', '.join(seed_only)}")
+    return _replay_file(path, _events_of(events) if events is not None else None)

@@ -4,14 +4,13 @@ from typing import Final
 
 import click
 
-from dws.cli.lazy_group import LazyGroup
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import LazyGroup, examples
 
 _COMMANDS: Final = {
     "fuzz": ("simulation.fuzz", "Check the cluster's invariants under random workloads and faults."),
-    "replay": ("simulation.replay", "Replay a simulation seed or a node's recording."),
-    "scale": ("simulation.scale", "Simulate a large cluster that loses servers."),
-    "whatif": ("simulation.whatif", "Compare load-balancing policies."),
+    "replay": ("simulation.fuzz", "Replay a simulation seed or a node's recording."),
+    "scale": ("simulation.studies", "Simulate a large cluster that loses servers."),
+    "whatif": ("simulation.studies", "Compare load-balancing policies."),
 }
 
 

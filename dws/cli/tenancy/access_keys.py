@@ -14,9 +14,9 @@ from dws.access.key_changes import ChangedRecord, KeyChanges
 from dws.access.policy import decide_right, has_ended
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output, prompts, times, windows
+from dws.cli.help_layout import CLIENT_GROUPS, examples, grouped
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.session import Session, client_command, stacked, text_command
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds

@@ -6,9 +6,9 @@ import click
 
 from dws.apps.groups import GroupEditor
 from dws.cli import output, windows
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
+from dws.cli.nodes.node_settings import hash_by_option
 from dws.cli.session import Decorator, Session, client_command, text_command
-from dws.cli.tenancy.group_options import hash_by_option
 from dws.errors import NotConfigured
 from dws.protocol.messages import to_plain
 from dws.protocol.names import normalize_prefix

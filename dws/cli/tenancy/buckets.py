@@ -18,11 +18,11 @@ from dws.bulk.removal.stages import carry_out
 from dws.bulk.removal.survey import survey
 from dws.cli import output, prompts, times, windows
 from dws.cli.files.undo_notes import UndoNote, other_run_text
+from dws.cli.help_layout import CLIENT_GROUPS, examples, grouped
 from dws.cli.history_text import command_text, undo_command
-from dws.cli.option_groups import CLIENT_GROUPS, examples, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.cli.tenancy import bucket_retention, bucket_space
+from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
 from dws.primitives.units import is_off
@@ -367,7 +367,7 @@ def allow_app(session: Session, /, prefix: str) -> None:
     session.print_result({"prefix": prefix}, output.printable(f"apps may serve {prefix} again"))
 
 
-for _command in (bucket_space.uploads, bucket_space.abort_uploads, bucket_space.prune_releases):
+for _command in (bucket_retention.uploads, bucket_retention.abort_uploads, bucket_retention.prune_releases):
     bucket.add_command(_command)
 
 

@@ -2,18 +2,23 @@
 
 import re
 import sys
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Final
 
 import click
 
 from dws.cli import output, prompts
+from dws.cli.help_layout import examples
 from dws.cli.local_path import LocalPath
-from dws.cli.option_groups import examples
 from dws.cli.session import Session, client_command, text_command
 from dws.cli.tenancy.credential_files import credential_text
+from dws.errors import DwsError
 from dws.primitives.pasted import unquoted
-from dws.tenancy.certificates import CertificateInfo, certificate_document
+from dws.sdk.certificate_calls import uncertified_hosts
+from dws.sdk.client import Client
+from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.records import view_of
 from dws.tenancy.records.domains import AUTO, CERTIFICATE_SOURCES
 
@@ -22,6 +27,8 @@ certificate_option = click.option(
     help="Order the domain's certificate, sign it with the cluster's own authority, or serve plain HTTP."
     "  [default: auto, which is internal for private names]",
 )  # fmt: skip
+_WAIT_MAX_S: Final = 60.0
+_POLL_S: Final = 0.25
 
 
 @examples("""
@@ -251,3 +258,35 @@ def _row(info: CertificateInfo) -> tuple[str, ...]:
         renewal += f", as {certificate.host}"
     expiry = output.time_text(certificate.not_after)
     return info.host, info.state, expiry, output.printable(certificate.issuer), renewal
+
+
+def wait_for_hosts(client: Client, hosts: Iterable[str]) -> None:
+    """Wait for the certificates of normalized host names."""
+    names = list(hosts)
+    wait_for_certificates(lambda: client.internal.run(uncertified_hosts, names))
+
+
+def wait_for_certificates(look_up: Callable[[], list[CertificateInfo]]) -> None:
+    """Wait until no order is pending, and explain each name that `look_up` still finds without HTTPS.
+
+    An error is only a warning, because the command itself has succeeded.
+    """
+    deadline, has_waited = time.monotonic() + _WAIT_MAX_S, False
+    try:
+        while True:
+            infos = look_up()
+            awaited = [it.host for it in infos if it.state is CertificateState.PENDING]
+            if not awaited or time.monotonic() > deadline:
+                break
+            if not has_waited:
+                output.say(f"dws: waiting for the certificate of {', '.join(awaited)}")
+            has_waited = True
+            time.sleep(_POLL_S)
+    except DwsError as error:
+        output.warn(f"could not look up the certificates: {error}")
+        return
+    for info in infos:
+        why = "; its order is still running" * (info.state is CertificateState.PENDING)
+        what = "an expired certificate" if info.state is CertificateState.EXPIRED else "no certificate yet"
+        output.warn(f"{info.host} has {what}, so HTTPS fails for it{why}; see `dws cert ls`")
+    explain_certificates(infos)

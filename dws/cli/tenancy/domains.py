@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from dws.cli import output, prompts, windows
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
 from dws.cli.session import Session, client_command, text_command
 from dws.cli.tenancy.certificates import certificate_option, explain_certificates
 from dws.cli.times import keep_seconds

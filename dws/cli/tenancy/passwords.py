@@ -7,7 +7,7 @@ import click
 
 from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.sdk.password_calls import new_hash

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dws.cli import output, windows
-from dws.cli.option_groups import examples
+from dws.cli.help_layout import examples
 from dws.cli.session import Decorator, Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError

@@ -10,8 +10,8 @@ import click
 from msgspec import Struct
 
 from dws.cli import exits, output, prompts, released, times, trees
+from dws.cli.help_layout import examples
 from dws.cli.history_text import first_lines, lock_json, lock_text
-from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import Conflict, NotFound

@@ -12,8 +12,8 @@ from dws.bulk.undo.calls import run_restore, run_undo
 from dws.bulk.undo.plan import UndoChange, UndoKind
 from dws.bulk.undo.survey import UndoReport
 from dws.cli import exits, output, prompts, released, times, trees
+from dws.cli.help_layout import examples
 from dws.cli.history_text import NAMES_SHOWN, command_text, first_lines, undo_command
-from dws.cli.option_groups import examples
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.hazards import ALLOW_SECRET, Consent

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.cli.diagnostics.overview import space_lines
+from dws.cli.diagnostics.doctor import space_lines
 from dws.doctor.rules.cluster import Observations, examine
 from dws.protocol.messages import Forget, SpaceUse, Status
 from dws.tenancy.records import Bucket

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from dws.cli.diagnostics import overview
-from dws.cli.diagnostics.overview import Inspection, Inspector, overview_text
+from dws.cli.diagnostics import doctor
+from dws.cli.diagnostics.doctor import Inspection, Inspector, overview_text
 from dws.doctor.contents import Sites
 from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.findings import Diagnosis, notice, problem
@@ -54,8 +54,8 @@ def test_overview_advises_a_deletion_only_if_space_is_short(second, free_bytes, 
 
 
 def test_watch_inspects_again_when_a_node_changes_its_state(monkeypatch):
-    monkeypatch.setattr(overview, "fetch_quick_checks", Mock(side_effect=["first", "second"]))
-    monkeypatch.setattr(overview, "_INSPECT_EVERY_S", 1e9)
+    monkeypatch.setattr(doctor, "fetch_quick_checks", Mock(side_effect=["first", "second"]))
+    monkeypatch.setattr(doctor, "_INSPECT_EVERY_S", 1e9)
     before, after = (status(server(1, state), log="no quorum") for state in ("alive", "dead"))
     inspector = Inspector(Mock())
     assert inspector.latest(Mock(), before).report == "first"

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from dws.cli.hosts import remove
+from dws.cli.hosts import membership
 from dws.cli.nodes import maintenance
 from dws.errors import Refused, TimedOut
 from dws.host.coordinator.plan import plan
@@ -233,13 +233,13 @@ def test_commands_stop_waiting_for_a_page_that_fits_on_no_server(monkeypatch):
     target = desk.commit(Drain("b0"))
     desk.work(3)
     clock = SimpleNamespace(monotonic=count(step=10).__next__, sleep=lambda pause_s: None)
-    for module in (maintenance, remove):
+    for module in (maintenance, membership):
         monkeypatch.setattr(module, "time", clock)
     replies = iter([desk.get(Status())] * 100)
     with pytest.raises(Refused, match="no server can accept a copy of /large"):
         maintenance._Drain(SimpleNamespace(json=True), target, None).wait(replies.__next__)
 
     reasons = iter(["waiting for space for /a", "waiting for space for /b"] * 50)
-    monkeypatch.setattr(remove, "_progress", lambda store, host: next(reasons))
+    monkeypatch.setattr(membership, "_progress", lambda store, host: next(reasons))
     with pytest.raises(TimedOut, match="still waiting for space"):
-        remove._wait(SimpleNamespace(known=None), observation(desk).roster.named("b"))
+        membership._wait(SimpleNamespace(known=None), observation(desk).roster.named("b"))

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from dws.cli.option_groups import grouped
+from dws.cli.help_layout import grouped
 from dws.cli.program import program
 from loadgen.cli import cli as loadgen
 from tests.support.command_line import root_context
