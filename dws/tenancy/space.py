@@ -56,8 +56,7 @@ def breakdown_text(use: SpaceUse) -> str:
     sizes = sizes_of(use)
     parts = (SpacePart.FILES, SpacePart.HISTORY, SpacePart.RELEASES, SpacePart.UPLOADS)
     metadata = f", dws's metadata {bytes_text(use.metadata_bytes)}" if use.metadata_bytes else ""
-    shown = (it for it in parts if sizes[it] or it is SpacePart.FILES)
-    return ", ".join(f"{part} {bytes_text(sizes[part])}" for part in shown) + metadata
+    return ", ".join(f"{part} {bytes_text(sizes[part])}" for part in parts) + metadata
 
 
 def remedy_of(use: SpaceUse, *, is_for_disks: bool = False) -> str:

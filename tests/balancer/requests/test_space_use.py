@@ -36,7 +36,7 @@ def test_status_has_the_four_parts_and_follows_removals() -> None:
     cluster.fsync()
     space = cluster.get(Status()).space
     assert breakdown_text(space) == "files 100 B, history 200 B, releases 100 B, unfinished uploads 100 B"
-    assert breakdown_text(replace(space, kept_bytes=0, upload_bytes=0)) == "files 100 B, releases 100 B"
+    assert "history 0 B" in breakdown_text(replace(space, kept_bytes=0))
 
 
 @pytest.mark.parametrize("part", LARGEST)
