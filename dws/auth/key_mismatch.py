@@ -47,7 +47,8 @@ def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
     hint = "to get a key, run `dws keys show ROLE` on a cluster host"
     return {
         Handshake.WANTS_KEY: (
-            f"{where} requires a key, but no key was given; {hint}, or name its key file with --keys"
+            f"{where} requires a key, but no key was given; {hint}, or name its key file with --keys."
+            " On a host, that is the file `keys` in its data directory"
         ),
         Handshake.HAS_NO_KEYS: f"{where} has no keys, but a {role} key was given; connect without it",
         Handshake.OTHER_SERVER: f"this {role} key is of another cluster, not the one at {endpoint}; {hint}",

@@ -167,8 +167,8 @@ class Program(LazyGroup):
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\b
 Examples:
-  dws put site/ --to /            upload a directory, storing each file on two servers
-  dws get /index.html -o -        print a file
+  dws deploy site --to /www       publish a directory as a site
+  dws get /www/index.html -o -    print a file
   dws login dws.example.org       manage a remote cluster from this computer
   dws -b tcp://192.0.2.10:5600 status --watch
 

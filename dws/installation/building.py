@@ -112,7 +112,7 @@ class _Build:
         self._link(self._own_files())
         self._compare()
         # The services cannot write bytecode. Some packages have unused files that do not compile.
-        subprocess.run([self._python, "-I", "-m", "compileall", "-qq", self._site], check=False)
+        subprocess.run([self._python, "-I", "-Wignore", "-m", "compileall", "-qq", self._site], check=False)
         return left_out
 
     def _keep_newer_tools(self) -> None:

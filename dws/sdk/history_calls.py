@@ -18,6 +18,7 @@ from msgspec import Struct
 from dws.client.results import OnProgress, Progress
 from dws.errors import BadRequest, NotFound, Refused
 from dws.primitives.grouping import grouped
+from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import (
     Action,
@@ -302,7 +303,7 @@ async def run_purge(
         await client.internal.sibling(VersionCalls).revise(steps, bypass_governance=bypass_governance)
         if not done:
             # Only now is it certain that this client may purge.
-            entry = AuditEntry(time.time(), by, PURGE_ACTION, target, f"{len(purged):,} versions")
+            entry = AuditEntry(time.time(), by, PURGE_ACTION, target, f"{counted(len(purged), 'version')}")
             await log_if_possible(client, entry, report.warnings.append)
         done += len(steps)
         if on_progress is not None:

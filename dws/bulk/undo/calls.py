@@ -21,6 +21,7 @@ from dws.bulk.undo.survey import UndoReport, UndoResult, UndoSurvey, check_versi
 from dws.client.results import OnProgress, Progress
 from dws.errors import Conflict
 from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted
+from dws.primitives.plurals import counted
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Action, Step
 from dws.protocol.names import is_in_releases, site_of
@@ -60,7 +61,7 @@ class _Undo(EditPlan):
                 fences[name] = (await client.put({name: secrets.token_bytes(16)})).version
             self.result = await self._plan_again()
         if changes := self.result.changes:
-            self.audit = "undo", f"to {time_text(self.undone_to)}, {len(changes):,} files"
+            self.audit = "undo", f"to {time_text(self.undone_to)}, {counted(len(changes), 'file')}"
         await reserve_again(client, self._survey.former_apps)
         self.edits = await client.internal.runner.offload(
             schedule_of, changes, fences, self._survey.transition

@@ -188,7 +188,7 @@ class _AppDrain(_Drain):
 
 def _death_message(server: ServerStatus) -> str:
     if server.to_move:
-        return f"{server.name} died with {server.to_move:,} files left to move; restart it"
+        return f"{server.name} died with {output.counted(server.to_move, 'file')} left to move; restart it"
     if not is_emptied(server):
         return f"{server.name} is dead, and the balancer does not know which files it stores; restart it"
     return f"{server.name} is dead; all its files are on other servers"

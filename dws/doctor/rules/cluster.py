@@ -450,7 +450,8 @@ def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:
     if server.to_move:
         waits = f"; waiting: {status.repair.text}" if status.repair.text else ""
         step = f"wait for it to finish (`dws status`), or cancel it: dws node resume {shlex.quote(name)}"
-        return notice("draining", name, f"is draining: {server.to_move:,} files to move{waits}", step)
+        text = f"is draining: {counted(server.to_move, 'file')} to move{waits}"
+        return notice("draining", name, text, step)
     quoted = shlex.quote(name)
     step = f"stop it, then: dws node forget {quoted}; or cancel the drain: dws node resume {quoted}"
     return notice("drained", name, "is drained and safe to stop", step)
@@ -579,7 +580,7 @@ def _repair_remedy(status: ClusterStatus) -> str:
 def _places(status: ClusterStatus) -> Iterator[Finding]:
     apart = status.separation
     if apart.too_near and apart.text:
-        text = f"{apart.too_near:,} files could be spread over more failure domains"
+        text = f"{counted(apart.too_near, 'file')} could be spread over more failure domains"
         yield notice("too-near", "cluster", text, f"moving them is blocked: {apart.text}")
     staying = [server for server in status.servers if server.state != DEAD and not server.draining]
     without = [server.name for server in staying if not is_configured(server.place)]
