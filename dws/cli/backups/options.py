@@ -1,10 +1,6 @@
-"""The arguments and options that the commands for backups share.
-
-They include --from-backup of `dws setup` and `dws host run`. Only a recovery loads the code behind that flag.
-"""
+"""The arguments and options that the commands for backups share."""
 
 import os
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -12,19 +8,16 @@ import click
 
 from dws.auth.sending import check_encrypted
 from dws.backup.stores.s3_access import S3Access, S3Location
-from dws.cli import output, times
+from dws.cli import times
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, stacked
 from dws.cli.tenancy.credential_files import credential_text
-from dws.host.directory import HostDirectory
-from dws.host.shared_settings import ACME_CA, PRIVATE
 from dws.runtime.variables import BACKUP_KEY_VARIABLE
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
     from dws.backup.encrypted.keys import RecoveryKey
-    from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
     from dws.backup.targets import Target
 
 _DIRECTORY: Final = LocalPath(path_type=Path, file_okay=False)
@@ -74,19 +67,6 @@ reading_options = stacked(
         help="Read a bucket with Object Lock as it was at this time (UTC), before its backups were deleted.",
     ),
 )  # fmt: skip
-recovery_options = stacked(
-    click.option(
-        "--from-backup", metavar="TARGET", type=TARGET,
-        help="Recover a lost cluster on this empty host, from s3://BUCKET/PREFIX or a directory. Repeat the"
-        " command to continue after an interruption. A finished recovery is not repeated.",
-    ),
-    click.option(
-        "--at", metavar="TIME", type=times.fixed_backup_time,
-        help="Recover the newest backup made at or before this date or time (UTC).",
-    ),
-    reading_options,
-    click.option("--allow-incomplete", is_flag=True, help="Serve even if some files cannot be recovered."),
-)  # fmt: skip
 
 
 def check_endpoint(session: Session, access: S3Access) -> None:
@@ -108,63 +88,3 @@ def recovery_key(file: Path | None) -> "RecoveryKey | None":
     from dws.backup.encrypted.keys import RecoveryKey
 
     return RecoveryKey.parse(text)
-
-
-def recovery_request(
-    target: "Target | None",
-    at: str | None,
-    as_of: float | None,
-    key_file: Path | None,
-    allow_incomplete: bool,
-) -> "RecoveryRequest | None":
-    """Return what the flags ask for, or None without --from-backup."""
-    if target is not None:
-        from dws.backup.recovery.plan import RecoveryRequest
-
-        return RecoveryRequest(target, at or "", as_of, key_file, allow_incomplete)
-    if allow_incomplete or (at, as_of, key_file) != (None, None, None):
-        raise click.UsageError("--at, --as-of, --backup-key and --allow-incomplete need --from-backup")
-    return None
-
-
-def pending_recovery(
-    directory: HostDirectory, request: "RecoveryRequest", keys: Path
-) -> "RecoveryPlan | None":
-    """Check the backup and announce its recovery. Return None if this host has already recovered it."""
-    from dws.backup.recovery.plan import earlier_recovery, plan_recovery
-
-    earlier = earlier_recovery(directory, request)
-    if earlier and earlier.is_finished:
-        output.say(f"backup {earlier.backup} is already recovered here, so you can leave out --from-backup")
-        plan = None
-    else:
-        plan = plan_recovery(directory, request, recovery_key(request.recovery_key_file), keys)
-        output.say(f"recovering backup {plan.record.backup} from {request.place}")
-        output.say(output.printable(_settings_text(plan)))
-        if plan.keys is None:
-            output.say(
-                "the backup has no key file, so client keys and the secrets that are named below must be made"
-                f" again; to keep them, start over with an empty host and the lost key file at {keys}"
-            )
-    # Child processes must not inherit the store's credentials.
-    for variable in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
-        os.environ.pop(variable, None)
-    return plan
-
-
-def _settings_text(plan: "RecoveryPlan") -> str:
-    if plan.settings.keys() <= {PRIVATE}:
-        return "the backup lacks the hosts' settings, so give flags such as --acme again, and any [config]"
-    values = (f"{key}={text}" for key, text in plan.settings.items() if key != ACME_CA)
-    return f"the backup's settings apply unless you change or unset them: {', '.join(values)}"
-
-
-def report_recovered(plan: "RecoveryPlan") -> None:
-    command = "backup" if isinstance(plan.request.target, Path) else "backup-schedule set"
-    output.say(f"recovered backup {plan.record.backup}")
-    output.say("access keys that were revoked after this backup work again; see `dws access-key ls`")
-    output.say("This cluster sends no alerts yet. Unless it is a rehearsal, run: dws alert add URL")
-    output.say(
-        "This cluster makes no backups yet. If it replaces the lost one and is not a rehearsal, run:"
-        f" dws {command} {shlex.quote(plan.request.place)}"
-    )

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dws.cli import exits, output
-from dws.cli.backups.options import pending_recovery, recovery_options, recovery_request, report_recovered
 from dws.cli.help_layout import NODE_GROUPS, examples, grouped
+from dws.cli.hosts.from_backup import pending_recovery, recovery_options, recovery_request, report_recovered
 from dws.cli.hosts.run_settings import (
     check_address,
     check_directory,

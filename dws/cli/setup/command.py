@@ -8,8 +8,8 @@ import click
 
 from dws.backup.targets import Target
 from dws.cli import output
-from dws.cli.backups.options import recovery_options, recovery_request
 from dws.cli.help_layout import NODE_GROUPS, examples, grouped
+from dws.cli.hosts.from_backup import recovery_options, recovery_request
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, pass_session
 from dws.cli.setup import conversion, host_files, host_service, system

@@ -15,7 +15,7 @@ from dws.auth.keys import ClusterKeys, admin_key
 from dws.backup.recovery.completion import complete
 from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
 from dws.cli import output
-from dws.cli.backups.options import pending_recovery, report_recovered
+from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.nodes.node_settings import Values
 from dws.cli.progress import ProgressBar
 from dws.cli.setup import host_files, system
