@@ -187,6 +187,9 @@ class Batches:
         batch = self._admit(request, True, lambda: request.version, now)
         if isinstance(batch, Error) or self._decisions.decided_since(batch.pages, ticket.decision):
             return False
+        # A version from before a bucket was replaced would count as its predecessor's.
+        if any(self._catalog.tenants.policy_of_page(it).is_inherited(batch.version) for it in batch.pages):
+            return False
         if not self._placement.reserve(ticket.targets, batch.size_bytes, batch.copies):
             return False
         reports = [(number, record) for number, record in ticket.reports if record.name in batch.pages]

@@ -7,7 +7,9 @@ from msgspec.structs import replace
 
 from dws.protocol.limits import TICKET_S
 from dws.protocol.messages import Change, Copy, Drain, Outcome, Redeem, Reserve, Stored, Ticket
+from dws.tenancy.records.buckets import Bucket, Identity, Lineage
 from tests.balancer.desk import HASTY, Desk, batch_id, page, record
+from tests.tenancy.test_config import stored
 
 
 def first_outcome(desk: Desk) -> Outcome:
@@ -24,14 +26,16 @@ def store(desk: Desk, ticket: Ticket, name: str = "/a", tell: bool = False) -> l
     """Store a page on the servers of a ticket, and return their receipts."""
     receipts = []
     for figure in (desk.figure(it.number) for it in ticket.servers):
-        desk.store_on(figure, stored := record(name, ticket.version), tell=tell)
-        receipts.append(Stored(figure.incarnation, [Change(figure.number, [stored], [])]))
+        desk.store_on(figure, made := record(name, ticket.version), tell=tell)
+        receipts.append(Stored(figure.incarnation, [Change(figure.number, [made], [])]))
     return receipts
 
 
-def redeem(desk: Desk, ticket: Ticket, receipts: list[Stored], number: int = 2, **fields: object) -> int:
+def redeem(
+    desk: Desk, ticket: Ticket, receipts: list[Stored], number: int = 2, name: str = "/a", **fields: object
+) -> int:
     request = Redeem(
-        batch_id(number), desk.epoch, [replace(page("/a"), is_forced=True)], 0, 30.0, wants_ticket=True,
+        batch_id(number), desk.epoch, [replace(page(name), is_forced=True)], 0, 30.0, wants_ticket=True,
         version=ticket.version, receipts=receipts, patience_s=1.0, **fields,
     )  # fmt: skip
     token = desk.ask(request)
@@ -87,6 +91,16 @@ def test_outdated_ticket_is_refused(desk: Desk, ticket: Ticket, change: Callable
     change(desk)
     assert desk.answers[redeem(desk, ticket, receipts)].state == "never"
     assert desk.balancer.batches.has_failed(ticket.version), "its copies are known to be garbage"
+
+
+def test_ticket_from_before_a_bucket_was_replaced_is_refused(desk: Desk, ticket: Ticket) -> None:
+    bucket = stored(Bucket("b", lineage=Lineage(Identity(inherited_version=ticket.version + 1))))
+    reserved = desk.reserve(9, replace(page(bucket.name, b""), packed_extra=bucket.packed_extra))
+    for figure in desk.figures.values():
+        desk.store_on(figure, replace(bucket, version=reserved.version))
+    desk.fsync()
+    outcome = desk.answers[redeem(desk, ticket, store(desk, ticket, "/b/a"), name="/b/a")]
+    assert outcome.state == "never", "the client must begin anew, with a version of the new bucket"
 
 
 def test_ticket_is_valid_once(desk: Desk, ticket: Ticket) -> None:
