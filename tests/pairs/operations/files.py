@@ -226,7 +226,8 @@ def expire_after_90_days(step: Step) -> None:
         LifecycleRule(expire_at=DAY_S, tags=(("state", "deleted"),)),
         LifecycleRule(expire_at=DAY_S, larger_than_bytes=QUOTA_BYTES),
     ]
-    step.cluster.admin.set_bucket(step.bucket.name, lifecycle=rules)
+    # The review of a new rule goes by the files' modification times, which `store` has set back by a year.
+    step.cluster.admin.set_bucket(step.bucket.name, lifecycle=rules, allow_losses=True)
 
 
 @operation(4, bucket_exists, accepts_uploads)

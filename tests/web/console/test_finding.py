@@ -281,7 +281,8 @@ def test_missing_site_or_file_says_so(page, bucket):
 def test_admin_sees_a_failed_certificate_and_an_overdue_backup(
     console, cluster, client, bucket, tmp_path, request
 ):
-    host = client.add_domain("failed.test", to=bucket).host
+    # A private name would not be ordered from a public authority, so its order would not count.
+    host = client.add_domain("failed.example.org", to=bucket).host
     request.addfinalizer(lambda: client.remove_domain(host))
     order = Order(host, "account", True, error_kind="dns", error="no such record", retry_at=4e9)
     client.put({order.page: b""}, extras={order.page: order.extra})
