@@ -180,7 +180,7 @@ def test_hundred_browsers_each_upload_many_photos_at_once_over_http2_to_a_host_w
     flags, links = ["--tls-cert", certificate, "--tls-key", key], []
     with (
         launch(tmp_path / "cluster", *flags, memory_bytes=2 * LIMIT_BYTES) as cluster,
-        chromium.start(tmp_path / "profile", flags=["--ignore-certificate-errors"]) as driver,
+        chromium.start(tmp_path / "profile", {"browser": "ALL"}, ["--ignore-certificate-errors"]) as driver,
         ExitStack() as stack,
     ):
         bucket = cluster.bucket(public=True, quota_bytes=4096 * MIB)
@@ -207,4 +207,6 @@ def test_hundred_browsers_each_upload_many_photos_at_once_over_http2_to_a_host_w
                 driver.switch_to.window(tab)
                 ask = partial(driver.execute_script, "return window.statuses")
                 statuses.update(until(ask, "the uploads have ended", 600, every_s=1))
-        assert statuses == {200: 2500}
+        # A script sees only "Failed to fetch". The browser's log has the network error.
+        errors = Counter(it["message"].rpartition(" ")[2] for it in driver.get_log("browser"))
+        assert statuses == {200: 2500}, errors
