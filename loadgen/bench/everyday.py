@@ -1,6 +1,7 @@
 """The everyday jobs: the CPU time that a dws host and its peers need for the same requests and commands."""
 
 import asyncio
+import gzip
 import json
 import logging
 import os
@@ -382,6 +383,8 @@ def _get_compressed(
     import zstandard
 
     decoders = {"br": brotli.decompress, "zstd": partial(zstandard.decompress, max_output_size=1_000_000)}
+    # A proxy uses gzip for a response that arrives in several parts.
+    decoders["gzip"] = gzip.decompress
     requests = [get(path, host=domain, accept_encoding="gzip, deflate, br, zstd") for path in paths]
     for path, response in zip(paths, trial.send(job, url, requests, _CONNECTIONS), strict=True):
         decode = decoders.get(response.headers.get("content-encoding", ""))
