@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from dws.protocol.messages import PageVersion as PageVersion
     from dws.protocol.messages import Record as Record
     from dws.protocol.messages import Span as Span
+    from dws.protocol.names import Kind as Kind
     from dws.protocol.names import format_version as format_version
     from dws.protocol.names import make_version as make_version
     from dws.protocol.names import parse_version as parse_version
-    from dws.protocol.namespace import Kind as Kind
     from dws.sdk.async_client import AsyncClient as AsyncClient
     from dws.sdk.async_client import connect_async as connect_async
     from dws.sdk.client import Client as Client
@@ -92,8 +92,7 @@ _EXPORTS = {
     "dws.client.trace": "Trace",
     "dws.protocol.config": "Config",
     "dws.protocol.messages": "ObjectLock PageVersion Record Span",
-    "dws.protocol.names": "format_version make_version parse_version",
-    "dws.protocol.namespace": "Kind",
+    "dws.protocol.names": "Kind format_version make_version parse_version",
     "dws.sdk.async_client": "AsyncClient connect_async",
     "dws.sdk.client": "Client OpenPage PageWriter Progress PutResult RemoveResult UploadResult connect",
     "dws.sdk.config_calls": "AccessKeyInfo BucketInfo Credentials",

@@ -25,7 +25,7 @@ import dws
 from dws.cli import exits
 from dws.cli.nodes.whole_cluster import run as run_cluster
 from dws.cli.program import program
-from dws.protocol.namespace import Kind
+from dws.protocol.names import Kind
 from dws.settings.resolution import FILE_VARIABLE, SETTINGS, Settings
 from loadgen.cli import cli as loadgen
 

@@ -8,7 +8,7 @@
 - **Import cycles**: There are none among modules, among folders, or among the top-level packages of `dws`.
   The lazy exports of an `__init__` are exempt.
 - **Names**: No module is called util or helpers, and every directory of modules has an `__init__`.
-- **Front ends** neither test for internal names nor inspect grants. They ask `dws.protocol.namespace` and
+- **Front ends** neither test for internal names nor inspect grants. They ask `dws.protocol.names` and
   `dws.access`.
 - **Pickle**: No module uses pickle or a similar format.
 
@@ -40,20 +40,15 @@ IO_PACKAGES = (
 #: The modules and subpackages that must be pure nevertheless. The first entry stands only for its `__init__`.
 PURE_IN_IO_PACKAGES = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.web.certificates.issuance",
-    "dws.host.roster", "dws.host.report", "dws.host.overview.listing",
-    "dws.bulk.removal.plan", "dws.bulk.moves.rules",
-    "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
-    "dws.host.coordinator.removal", "dws.host.etcd.member",
-    "dws.host.joining.admission", "dws.host.joining.invitation",
-    "dws.host.moving.rules", "dws.host.etcd.versions",
-    "dws.host.link.messages", "dws.host.overview.health", "dws.host.overview.snapshot",
-    "dws.host.overview.survival", "dws.deploy.rule_files", "dws.host.joining.host_list",
-    "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
-    "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
-    "patterns.easy.feed", "dws.web.sites.apps.dispatcher",
+    "dws.host.roster", "dws.host.report", "dws.host.overview.listing", "dws.bulk.removal.plan",
+    "dws.bulk.moves.rules", "dws.host.coordinator.steps", "dws.host.coordinator.plan",
+    "dws.host.coordinator.votes", "dws.host.etcd.member", "dws.host.joining.admission",
+    "dws.host.moving.rules", "dws.host.link.messages", "dws.host.overview.health",
+    "dws.host.overview.snapshot", "dws.deploy.rule_files", "patterns.easy.backlog", "patterns.easy.capacity",
+    "patterns.easy.history", "patterns.easy.kinds", "patterns.easy.outcomes", "patterns.easy.values",
+    "patterns.easy.channel", "patterns.easy.drain", "patterns.easy.feed", "dws.web.sites.apps.dispatcher",
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
-    "dws.doctor.rules", "dws.doctor.alerts.messages",
-    "dws.doctor.alerts.watching.notifier",
+    "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.watching.notifier",
     "dws.doctor.alerts.receivers", "dws.web.proxy.upstream_set", "dws.logs.redaction",
     "dws.cli.upgrade.trial", "dws.bulk.undo.audit", "dws.web.base.verdicts",
 )  # fmt: skip

@@ -8,8 +8,8 @@ from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_pass
 from dws.access.netlify_toml import password_headers
 from dws.access.password_lines import sample_paths, with_passwords_of
 from dws.access.password_settings import passwords_for, setting_for
-from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
+from dws.access.visibility import is_public
 from dws.errors import ErrorReason
 from dws.hazards import ALLOW_LOSSES, Hazard
 from dws.primitives.pasted import decode_text

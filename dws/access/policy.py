@@ -8,13 +8,14 @@ The tables in docs/operations/security.md are generated from `decide`.
 
 from collections.abc import Collection
 from enum import Enum, auto
+from functools import lru_cache
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.basic_auth import PASSWORD_FILES
-from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import Visibility, is_listable, is_public_marker, stored_visibility, visibility
 from dws.logs.query import Folder
 from dws.protocol.names import RESERVED_PREFIX, is_below
@@ -22,10 +23,107 @@ from dws.protocol.releases import DEPLOY, Release
 from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
-from dws.tenancy.history import folder_of
-from dws.tenancy.lifecycle import covers_name
-from dws.tenancy.records import ROOT, SUSPENDED, Bucket, LifecycleRule
-from dws.tenancy.records.restrictions import BASIC_RIGHTS, Right
+from dws.tenancy.history import covers_name, folder_of
+from dws.tenancy.records import ROOT, SUSPENDED, AccessKey, Bucket, Grant, LifecycleRule
+from dws.tenancy.records.access_keys import BASIC_RIGHTS, Right
+
+
+class Action(Enum):
+    """Something that a request can do. Each value completes the phrase "may not … NAME"."""
+
+    READ = "read"
+    LIST = "list"
+    WRITE = "write"
+    DELETE = "delete"
+    DEPLOY = "deploy"
+    LOCK = "lock"
+    LOCK_FOR_COMPLIANCE = "use compliance mode for"
+    CONFIGURE = "create, configure or delete"
+    CHANGE_VISIBILITY = "change who can read"
+    CHANGE_PASSWORD = "change the passwords of"
+    MAKE_PRIVATE = "end public access to"
+    ENABLE_LOCK = "turn on Object Lock in"
+    DELETE_BUCKET = "delete the bucket"
+    UNLOCK = "weaken or release a lock of"
+    ADMINISTER = "administer"
+
+
+class FrontEnd(Enum):
+    HTTP = auto()
+    S3 = auto()
+    CONSOLE = auto()
+
+
+class Principal(Struct, frozen=True):
+    """The sender of a request. By default, it is anonymous.
+
+    Attributes:
+        grant: What its verified credential allows, apart from an `objects` grant.
+        key: Its named access key. A stateless credential from `dws token` has only a `grant`.
+        is_keyless: True in a cluster without keys, which cannot verify anyone.
+        author: Its name in the audit log.
+    """
+
+    front_end: FrontEnd
+    grant: Grant | None = None
+    key: AccessKey | None = None
+    is_keyless: bool = False
+    author: str = ""
+
+    @classmethod
+    def of_key(cls, front_end: FrontEnd, key: AccessKey) -> Self:
+        write = (ROOT,) if key.admin else (*key.write, *(DEPLOY + prefix for prefix in key.deploy))
+        grant = Grant(write, key.read, key.expires_at or inf, key.created_at)
+        return cls(front_end, grant, key, author=key.author)
+
+    @property
+    def is_anonymous(self) -> bool:
+        return self.grant is None and not self.is_keyless
+
+    @property
+    def is_admin(self) -> bool:
+        return self.is_keyless or (self.key is not None and self.key.admin)
+
+    @property
+    def expires_at(self) -> float:
+        return self.grant.until if self.grant else inf
+
+    @property
+    def issued_at(self) -> float:
+        return self.grant.issued_at if self.grant else inf
+
+    def prefixes(self, action: Action) -> tuple[str, ...]:
+        """Return the prefixes that were granted for an action. The policy has further conditions."""
+        if self.grant is None:
+            return (ROOT,) if self.is_keyless else ()
+        write, objects = self.grant.write, self.key.objects if self.key else ()
+        if action in (Action.READ, Action.LIST):
+            return write + objects + self.grant.read
+        if action is not Action.DEPLOY:
+            return write + objects if action in (Action.WRITE, Action.DELETE) else write
+        # A deploy grant is the right to write to the URL that accepts the site's deploys.
+        if f"{DEPLOY}/".startswith(write):
+            return (ROOT,)
+        return tuple(it.removeprefix(DEPLOY) for it in write if it.startswith(f"{DEPLOY}/"))
+
+    def folders(self, *actions: Action) -> list[str]:
+        """Return the outermost folders that were granted for any of the actions."""
+        found: list[str] = []
+        for prefix in sorted(prefix for action in actions for prefix in self.prefixes(action)):
+            if not prefix.startswith((RESERVED_PREFIX, *found)):
+                found.append(prefix)
+        return found
+
+    def has_grant_in(self, bucket: str, *actions: Action) -> bool:
+        """Return True if a grant names this bucket in particular, or a folder in it."""
+        return any(it.startswith(f"/{bucket}/") for action in actions for it in self.prefixes(action))
+
+
+@lru_cache(1)
+def deployable_sites(config: ClusterConfig) -> frozenset[str]:
+    """Return the prefixes that the deploy grant of any access key names, except the root."""
+    return frozenset(prefix for key in config.keys.values() for prefix in key.deploy) - {ROOT}
+
 
 _READS: Final = (Action.READ, Action.LIST)
 _RULES_FILES: Final = (*PASSWORD_FILES, "/_redirects")

@@ -6,8 +6,7 @@ from typing import NamedTuple
 
 from dws.access.exposure import Guards, Transition
 from dws.access.password_settings import setting_for
-from dws.access.replaced_pages import is_public
-from dws.access.visibility import opened_examples
+from dws.access.visibility import is_public, opened_examples
 from dws.protocol.names import is_below, site_of
 from dws.protocol.releases import is_state
 from dws.protocol.urls import is_rules_file

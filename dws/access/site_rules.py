@@ -30,8 +30,7 @@ from dws.access.basic_auth import NO_PASSWORDS, AuthRule, Passwords, digests_of
 from dws.access.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
 from dws.primitives.pasted import UNREADABLE, decode_text, not_text
 from dws.protocol.limits import KIB, MIB
-from dws.protocol.names import RESERVED_PREFIX
-from dws.protocol.namespace import is_reserved_name
+from dws.protocol.names import RESERVED_PREFIX, is_reserved_name
 from dws.protocol.urls import normalize_path
 
 FILE_MAX_BYTES: Final = MIB

@@ -18,11 +18,11 @@ from dws.errors import BadName, BadRequest, NotAllowed
 from dws.protocol import messages, names
 from dws.protocol.extras import is_extra, pack_extra, unpack_extra
 from dws.protocol.messages import ABSENT, Action, CommitPage, PutPage, Relay
-from dws.protocol.namespace import SYSTEM, Kind, kind_of
+from dws.protocol.names import SYSTEM, Kind, kind_of
 from dws.protocol.roles import admin_only_page
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.tenancy import audit
-from dws.tenancy.orders import ORDERS
+from dws.tenancy.certification import ORDERS
 from dws.tenancy.records import DOCUMENT, KEYS, AccessKey, Setting, key_in
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
 from dws.tenancy.records.kind import Write

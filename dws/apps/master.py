@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from dws.apps.node import AppNodeSettings
 from dws.errors import ConfigError
-from dws.runtime.child_command import child_command
 from dws.runtime.prefork import WorkerSlot, supervise_slots
+from dws.runtime.processes import child_command
 from patterns.zeromq import interrupts
 from patterns.zeromq.installation import install_command
 

@@ -48,27 +48,10 @@ from dws.protocol.app_streams import (
     is_event_stream,
 )
 from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S, TEXT_MAX
-from dws.protocol.messages import (
-    AppBeat,
-    AppBody,
-    AppGo,
-    AppHead,
-    AppHeld,
-    AppHello,
-    AppLeave,
-    AppNext,
-    AppPart,
-    AppRefused,
-    AppRequest,
-    AppTaken,
-    AppTold,
-    AppWelcome,
-    Error,
-    encode,
-)
+from dws.protocol.messages import AppRequest, encode
 from dws.runtime.endpoints import advertised, bind, endpoints_of
 from dws.runtime.memory_budget import own_budget
-from dws.tenancy.accounts import group_of
+from dws.tenancy.app_groups import group_of
 from dws.tenancy.upstreams import Upstream
 from dws.webserver.events import BalancerEvent, BalancerUp
 from patterns.address import Address
@@ -264,7 +247,7 @@ class AppNode:
         self._links = BalancerLinks(
             balancers, self._calls, self._beats, self._reactor, key, self._balancer_changed
         )
-        self._hello = AppHello(
+        self._hello = messages.AppHello(
             peer,
             settings.app,
             settings.name,
@@ -291,7 +274,7 @@ class AppNode:
         self._space = temporary_space()
         self._abandoned = 0
         """The number of app threads still busy with requests that timed out or whose client left."""
-        self._stats = AppBeat(0, 0, 0, 0, 0.0, [0] * (len(RESPONSE_BOUNDS_S) + 1), 0.0)
+        self._stats = messages.AppBeat(0, 0, 0, 0, 0.0, [0] * (len(RESPONSE_BOUNDS_S) + 1), 0.0)
         self._cpu = time.process_time(), time.monotonic()
         self._changes: deque[_AppCall] = deque()
         self._is_woken = False
@@ -304,10 +287,10 @@ class AppNode:
         self._reactor.add(self._event, self._drain_changes, 1)
         self._by_type: dict[type[Any], Callable[[_Proxy, Any], None]] = {
             AppRequest: self._begin,
-            AppGo: self._go,
-            AppNext: self._next,
-            AppBody: self._body,
-            AppLeave: self._leave,
+            messages.AppGo: self._go,
+            messages.AppNext: self._next,
+            messages.AppBody: self._body,
+            messages.AppLeave: self._leave,
         }
 
     def run(self, executor: Executor) -> int:
@@ -369,7 +352,7 @@ class AppNode:
             poll = messages.decode_talk(body)
         except messages.MalformedMessage as error:
             text = f"invalid message for an app worker: {error}"
-            self._service.reply(peer, frame, encode(Error(BadRequest.code, text[:500])))
+            self._service.reply(peer, frame, encode(messages.Error(BadRequest.code, text[:500])))
             return
         proxy = self._proxies.get(peer)
         if proxy is None:
@@ -389,15 +372,15 @@ class AppNode:
     def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
         if self._settings.upstream is not None and not request.is_screened:
             text = "a proxy takes only requests that a gateway has checked against the site's passwords\n"
-            proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
+            proxy.ready.append(messages.AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
             return
         if self._ends_at is not None or self._is_full() or self.trouble() or self._is_foreign(request):
-            proxy.ready.append(AppRefused(request.call))
+            proxy.ready.append(messages.AppRefused(request.call))
             return
         if len(self._streams) >= self._streams_max and asks_for_stream(request):
             limit = f"limit: {self._streams_max:,} per app worker"
             text = f"too many open WebSockets and event streams ({limit}); retry later\n"
-            proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
+            proxy.ready.append(messages.AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
             return
         # A task can wait for its visitor at no cost, but a thread should get rid of its data.
         room_bytes = ROOM_BYTES if self._has_threads else 2 * PART_MIN_BYTES
@@ -405,7 +388,7 @@ class AppNode:
         self._open[proxy, request.call] = exchange
         proxy.active += 1
         if request.hold:
-            proxy.ready.append(AppHeld(request.call))
+            proxy.ready.append(messages.AppHeld(request.call))
         else:
             self._executor.begin(exchange)
 
@@ -417,11 +400,11 @@ class AppNode:
         except BadRequest:
             return True
 
-    def _go(self, proxy: _Proxy, item: AppGo) -> None:
+    def _go(self, proxy: _Proxy, item: messages.AppGo) -> None:
         exchange = self._open.get((proxy, item.call))
         if exchange is None:
             # The held request has expired.
-            proxy.ready.append(AppRefused(item.call))
+            proxy.ready.append(messages.AppRefused(item.call))
         elif exchange.is_held:
             exchange.is_held = False
             exchange.awaited = _HEAD
@@ -453,10 +436,10 @@ class AppNode:
         else:
             exchange.proxy.active -= 1
 
-    def _next(self, proxy: _Proxy, item: AppNext) -> None:
+    def _next(self, proxy: _Proxy, item: messages.AppNext) -> None:
         exchange = self._open.get((proxy, item.call))
         if exchange is None:
-            proxy.ready.append(AppPart(item.call, b"", False, True))
+            proxy.ready.append(messages.AppPart(item.call, b"", False, True))
         elif exchange.awaited == _NOTHING:
             exchange.awaited = _MORE
             exchange.part_bytes = min(item.max_bytes or PART_MAX_BYTES, PART_MAX_BYTES)
@@ -464,11 +447,11 @@ class AppNode:
                 exchange.set_room(exchange.part_bytes)
             self._forward(exchange)
 
-    def _body(self, proxy: _Proxy, item: AppBody) -> None:
+    def _body(self, proxy: _Proxy, item: messages.AppBody) -> None:
         exchange = self._open.get((proxy, item.call))
         if exchange is None:
             # The app responded without reading the rest of the body.
-            proxy.ready.append(AppTaken(item.call))
+            proxy.ready.append(messages.AppTaken(item.call))
             return
         exchange.add_body(item.data, item.more)
         if exchange not in self._deferred:
@@ -478,7 +461,7 @@ class AppNode:
         else:
             self._begin_deferred(exchange)
 
-    def _leave(self, proxy: _Proxy, item: AppLeave) -> None:
+    def _leave(self, proxy: _Proxy, item: messages.AppLeave) -> None:
         exchange = self._open.get((proxy, item.call))
         if exchange is not None:
             self._drop(exchange)
@@ -526,15 +509,15 @@ class AppNode:
 
     def _forward_response(self, exchange: _AppCall) -> None:
         proxy, call = exchange.proxy, exchange.request.call
-        item: AppRefused | AppHead | AppPart
+        item: messages.AppRefused | messages.AppHead | messages.AppPart
         if exchange.is_refused:
-            item, part, more = AppRefused(call), b"", False
+            item, part, more = messages.AppRefused(call), b"", False
         elif exchange.awaited == _HEAD and exchange.status:
             self._observe(exchange)
             part, more = exchange.next_part()
             if more:
                 self._classify(exchange)
-            item = AppHead(call, exchange.status, list(exchange.headers), part, more)
+            item = messages.AppHead(call, exchange.status, list(exchange.headers), part, more)
         elif exchange.awaited == _MORE and (
             exchange.has_output or exchange.ended or exchange.broken or exchange.ends_early
         ):
@@ -543,7 +526,7 @@ class AppNode:
             if more and exchange.ends_early:
                 exchange.leave()
             more = more and not (is_broken or exchange.is_gone)
-            item = AppPart(call, part, more, is_broken)
+            item = messages.AppPart(call, part, more, is_broken)
         else:
             return
         exchange.awaited = _NOTHING
@@ -579,7 +562,7 @@ class AppNode:
                 reply_bytes += len(getattr(items[-1], "data", b""))
             proxy.ready_bytes -= reply_bytes
         frame, _ = proxy.polls.popleft()
-        reply = AppTold(items, self._requests - proxy.active + self._abandoned)
+        reply = messages.AppTold(items, self._requests - proxy.active + self._abandoned)
         self._service.reply(proxy.name, frame, encode(reply))
 
     def _reply_to_polls(self, now: float) -> None:
@@ -602,7 +585,7 @@ class AppNode:
         stats.response[bisect_left(RESPONSE_BOUNDS_S, took_s)] += 1
 
     def _ack_body(self, exchange: _AppCall) -> None:
-        exchange.proxy.ready += [AppTaken(exchange.request.call)] * exchange.unacked
+        exchange.proxy.ready += [messages.AppTaken(exchange.request.call)] * exchange.unacked
         exchange.unacked = 0
         self._dirty.add(exchange.proxy)
 
@@ -689,7 +672,7 @@ class AppNode:
     def _abort(self, exchange: _AppCall) -> None:
         """End a response in a way that its visitor cannot take for a complete one."""
         if exchange.awaited == _MORE:
-            exchange.proxy.ready.append(AppPart(exchange.request.call, b"", more=False, broken=True))
+            exchange.proxy.ready.append(messages.AppPart(exchange.request.call, b"", more=False, broken=True))
         self._drop(exchange)
 
     def _has_moved(self, exchange: _AppCall) -> bool:
@@ -708,7 +691,7 @@ class AppNode:
         exchange.status = 504
         self._observe(exchange)
         text = b"the app did not respond in time\n"
-        exchange.proxy.ready.append(AppHead(request.call, 504, _TEXT_HEADERS, text))
+        exchange.proxy.ready.append(messages.AppHead(request.call, 504, _TEXT_HEADERS, text))
         self._dirty.add(exchange.proxy)
         self._drop(exchange)
 
@@ -754,7 +737,7 @@ class AppNode:
         except messages.MalformedMessage as error:
             _log.warning("dropped a malformed reply: %s", error)
             return
-        if isinstance(welcome, AppWelcome):
+        if isinstance(welcome, messages.AppWelcome):
             text = "draining: this worker receives no new requests" if welcome.draining else welcome.text
             self._hello.draining = welcome.draining
             if welcome.is_refused:
@@ -762,7 +745,7 @@ class AppNode:
                 self.stop()
             elif welcome.groups and welcome.groups != self.groups:
                 self.groups = welcome.groups
-        elif isinstance(welcome, Error):
+        elif isinstance(welcome, messages.Error):
             text = f"a balancer rejected this worker: {welcome.text}"
         else:
             return

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from dws.auth.profiles import load_profiles
 from dws.errors import ConfigError, ErrorReason
 from dws.primitives.pasted import bare_credential
-from dws.protocol.public_names import is_local_name
+from dws.protocol.addresses import is_local_name
 
 #: The addresses that `allow_http` was given. One command may open several connections.
 _allowed: Final[deque[str]] = deque(maxlen=100)

@@ -3,7 +3,7 @@
     DIR/manifests/20261219T205047Z.jsonl    one version per line, between a header and a footer
     DIR/objects/3f/3fa9…                    page content, named by its BLAKE3 digest
     DIR/baseline                            the name of the last accepted backup (baseline.py)
-    DIR/dispute                             the note of a cluster that was refused (ancestry/standing.py)
+    DIR/dispute                             the note of a cluster that was refused (ancestry.py)
 
 - An object gets its final name only after it is synced, and a manifest only after all its objects are. Every
   manifest that exists is therefore complete, even after a crash or power loss.

@@ -8,13 +8,12 @@ import time
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from dws.backup.ancestry.standing import describe_dispute
+from dws.backup.ancestry import describe_dispute
 from dws.backup.base.interface import BackupReader, Backups
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.errors import DwsError, ErrorReason
 from dws.hazards import Hazard, Unsafe
-from dws.protocol.names import RELEASES_FOLDER
-from dws.protocol.namespace import kind_of
+from dws.protocol.names import RELEASES_FOLDER, kind_of
 from dws.protocol.releases import state_name
 from dws.protocol.temporary_pages import is_temporary
 from dws.runtime.spill import spilled_set

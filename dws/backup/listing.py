@@ -32,8 +32,7 @@ from dws.protocol.messages import (
     Versions,
     View,
 )
-from dws.protocol.names import TENANCY_PREFIXES
-from dws.protocol.namespace import kind_of
+from dws.protocol.names import TENANCY_PREFIXES, kind_of
 from dws.runtime.spill import Sorter, SpilledList, UncompressedList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client, calls_of

@@ -33,8 +33,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.extras import FORMER_ID, TAGS, with_former_id
 from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES
 from dws.protocol.messages import ABSENT, Record, Span
-from dws.protocol.names import MULTIPART_UPLOADS, epoch_of, site_of
-from dws.protocol.namespace import kind_of
+from dws.protocol.names import MULTIPART_UPLOADS, epoch_of, kind_of, site_of
 from dws.protocol.releases import is_state, pack_state, read_state
 from dws.protocol.urls import uncompressed
 from dws.runtime.spill import SpilledList

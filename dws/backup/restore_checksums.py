@@ -20,8 +20,16 @@ from dws.backup.base.manifest import BackupEntry, record_of
 from dws.errors import IntegrityError
 from dws.protocol.extras import IMPORT_STAMP
 from dws.protocol.limits import KIB
-from dws.protocol.s3.checksums import ALGORITHMS, CHECKSUM_NAMES, CHECKSUM_PREFIX, ETAG, Crc
-from dws.protocol.s3.part_layout import PART_CHECKSUMS, PART_SIZES, PartLayout
+from dws.protocol.s3 import (
+    ALGORITHMS,
+    CHECKSUM_NAMES,
+    CHECKSUM_PREFIX,
+    ETAG,
+    PART_CHECKSUMS,
+    PART_SIZES,
+    Crc,
+    PartLayout,
+)
 
 Content = bytes | Path | Iterator[bytes]
 

@@ -19,8 +19,7 @@ from msgspec.structs import replace
 
 from dws.access.exposure import can_protect, guarded_prefix
 from dws.access.password_settings import setting_for
-from dws.access.replaced_pages import is_public
-from dws.access.visibility import Visibility, stored_visibility, visibility
+from dws.access.visibility import Visibility, is_public, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster, private_setting, record_of
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import HIDING_USER, Outcome, PlannedRestore, RestoreJob
@@ -35,15 +34,17 @@ from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import (
     AUDIT_PREFIX,
     CONFIG_PREFIX,
+    FILES,
     MULTIPART_PARTS,
     MULTIPART_UPLOADS,
     RELEASES_FOLDER,
     RESERVED_PREFIX,
     S3_BUCKETS,
     UNLISTED_PREFIXES,
+    Kind,
+    kind_of,
     parse_version,
 )
-from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.runtime.spill import SpilledList, difference
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
@@ -52,11 +53,9 @@ from dws.tenancy import rewriting
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.history import can_have_history, folder_of, history_of
-from dws.tenancy.lifecycle import Candidate, covers
+from dws.tenancy.history import Candidate, can_have_history, covers, folder_of, history_of
 from dws.tenancy.provisioning import AUTHOR
-from dws.tenancy.proxies import host_ids
-from dws.tenancy.proxy_domains import covers_proxy
+from dws.tenancy.proxies import covers_proxy, host_ids
 from dws.tenancy.records import (
     BY_ADMIN,
     DOMAINS,

@@ -17,7 +17,7 @@ from dws.backup.stores.directory import DirectoryStore
 from dws.backup.stores.interface import Store, StoreError, StoreUnavailable, survey
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.errors import ConfigError
-from dws.tenancy.records.backup_results import BucketReport
+from dws.tenancy.records.backups import BucketReport
 from patterns.zeromq.installation import install_command
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.primitives.stored_times import is_misdated
-from dws.tenancy.records.backup_schedule import Run, RunOptions, ScheduleState
+from dws.tenancy.records.backups import Run, RunOptions, ScheduleState
 
 #: The delays after the first, second, ... failed attempt. After the last, the next day's backup follows.
 RETRY_DELAYS_S: Final = (60.0, 600.0, 3600.0, 4 * 3600.0)

@@ -17,24 +17,10 @@ from math import inf
 from random import Random
 from typing import Any, Final
 
+from dws.balancer.core import events
 from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.core.effects import Connect, Disconnect, Persist
-from dws.balancer.core.events import (
-    Answered,
-    Beaten,
-    CatalogChecked,
-    ClientAsked,
-    CopiesChanged,
-    Event,
-    LinkDown,
-    LinkUp,
-    Persisted,
-    ServerAsked,
-    Tick,
-    Unanswered,
-)
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.core.versions import VersionCounter
 from dws.balancer.ha.followers import SumComparison
@@ -74,56 +60,10 @@ from dws.balancer.status import StatusReporter
 from dws.catalog.catalog import Catalog
 from dws.catalog.listing import Listings
 from dws.errors import DwsError, Refused, TryAgain
+from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
-from dws.protocol.messages import (
-    ALIVE,
-    CONTESTED,
-    DEAD,
-    SUSPECT,
-    Abort,
-    AppGroupStatus,
-    AppStatus,
-    Await,
-    BalancerStatus,
-    Change,
-    ChangesAre,
-    ClaimVersions,
-    ConfirmFolder,
-    CopyFailed,
-    Drain,
-    Erase,
-    Error,
-    EtcdMemberStatus,
-    Forget,
-    FrontEndStatus,
-    Hello,
-    Hold,
-    List,
-    Locate,
-    ManifestPage,
-    NodeStats,
-    NodeStatsAre,
-    Pause,
-    Ping,
-    Pong,
-    Rebalance,
-    Record,
-    Redeem,
-    Remove,
-    Reserve,
-    Resume,
-    Revise,
-    Stat,
-    Status,
-    Stored,
-    SumsAre,
-    Usage,
-    UsageIs,
-    Versions,
-    Welcome,
-    Why,
-)
+from dws.protocol.messages import ALIVE, Error, NodeStatsAre, Pong, UsageIs
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 
 #: The maximum time between two ticks, and therefore the resolution of all timeouts.
@@ -159,15 +99,15 @@ class Balancer:
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
         """Socket counters of the I/O layer, by source, for status reports."""
-        self.standing: Callable[[], tuple[list[BalancerStatus], str]] = lambda: ([], "")
+        self.standing: Callable[[], tuple[list[messages.BalancerStatus], str]] = lambda: ([], "")
         """Returns the status of each balancer and any problem with their etcd log, for status reports."""
-        self.etcd_members: Callable[[], list[EtcdMemberStatus]] = list
+        self.etcd_members: Callable[[], list[messages.EtcdMemberStatus]] = list
         """Returns the status of each etcd member, for status reports."""
-        self.app_groups: Callable[[float], list[AppGroupStatus]] = lambda now: []
+        self.app_groups: Callable[[float], list[messages.AppGroupStatus]] = lambda now: []
         """Returns the status of the apps' groups, for status reports."""
-        self.apps: Callable[[float], list[AppStatus]] = lambda now: []
+        self.apps: Callable[[float], list[messages.AppStatus]] = lambda now: []
         """Returns the status of all app processes, for status reports."""
-        self.front_ends: Callable[[float], list[FrontEndStatus]] = lambda now: []
+        self.front_ends: Callable[[float], list[messages.FrontEndStatus]] = lambda now: []
         """Returns the status of all gateways and consoles, for status reports."""
         self.catalog = records if isinstance(records, Catalog) else Catalog(records, now=now)
         self.loads = LoadTracker(config)
@@ -249,24 +189,24 @@ class Balancer:
         for server in self.members.by_number.values():
             self._add(server)
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
-            ClientAsked: self._client_asked,
-            ServerAsked: self._server_asked,
-            Beaten: self._beaten,
-            Answered: lambda event, now: self._dispatch_reply(event.tag, event.message, now),
-            Unanswered: lambda event, now: self._dispatch_reply(event.tag, None, now),
-            Persisted: self._persisted,
-            CatalogChecked: lambda event, now: checks.passed(),
-            LinkUp: self._link_up,
-            LinkDown: self._link_down,
-            Tick: self._tick,
-            CopiesChanged: self._copies_changed,
+            events.ClientAsked: self._client_asked,
+            events.ServerAsked: self._server_asked,
+            events.Beaten: self._beaten,
+            events.Answered: lambda event, now: self._dispatch_reply(event.tag, event.message, now),
+            events.Unanswered: lambda event, now: self._dispatch_reply(event.tag, None, now),
+            events.Persisted: self._persisted,
+            events.CatalogChecked: lambda event, now: checks.passed(),
+            events.LinkUp: self._link_up,
+            events.LinkDown: self._link_down,
+            events.Tick: self._tick,
+            events.CopiesChanged: self._copies_changed,
         }
 
-    def handle(self, event: Event, now: float) -> Effects:
+    def handle(self, event: events.Event, now: float) -> Effects:
         effects = self._handlers[type(event)](event, now)
         effects += self.dispatcher.poll(now)
         for effect in tuple(effects) if self.closure.state else ():
-            if isinstance(effect, Persist) and self.closure.note(effect.decision):
+            if isinstance(effect, events.Persist) and self.closure.note(effect.decision):
                 self.lookup.set_private(self.closure.private)
                 effects += self.leases.states_changed()
         return effects
@@ -278,56 +218,56 @@ class Balancer:
         """Return the number of web servers whose heartbeats are arriving."""
         return sum(each.liveness == ALIVE and each.incarnation > 0 for each in self.members.by_id.values())
 
-    def _client_asked(self, event: ClientAsked, now: float) -> Effects:
+    def _client_asked(self, event: events.ClientAsked, now: float) -> Effects:
         token, message = event.token, event.message
-        behind = None if isinstance(message, Status | NodeStats) else self.members.behind
+        behind = None if isinstance(message, messages.Status | messages.NodeStats) else self.members.behind
         if refusal := behind or self.closure.refusal(message):
             return [Answer(token, refusal)]
         match message:
-            case Reserve():
+            case messages.Reserve():
                 return self._reserve(token, message, event.is_from_admin, now)
-            case Await():
+            case messages.Await():
                 return self.batches.await_(token, message, now)
-            case Abort():
+            case messages.Abort():
                 return self.batches.abort(token, message, now)
-            case Remove() | Revise():
+            case messages.Remove() | messages.Revise():
                 return self.batches.remove(token, message, event.is_from_admin, now)
-            case Locate():
+            case messages.Locate():
                 return [Answer(token, self.locate(message, now))]
-            case Hold():
+            case messages.Hold():
                 return self.leases.asked(token, message, now) + self._show(now)
-            case List() | Versions():
+            case messages.List() | messages.Versions():
                 return self._list(token, message, now)
-            case Stat():
+            case messages.Stat():
                 return [Answer(token, self.report.stat(message))]
-            case Usage():
+            case messages.Usage():
                 return [Answer(token, UsageIs([*map(self.catalog.tenants.usage_of, message.folders)]))]
-            case Why():
+            case messages.Why():
                 return [Answer(token, self.report.why(message, now))]
-            case Status():
+            case messages.Status():
                 return [Answer(token, self.report.status(now))]
-            case NodeStats():
+            case messages.NodeStats():
                 return [Answer(token, self.report.node_stats(now))]
-            case Drain() | Pause() | Resume() | Forget():
+            case messages.Drain() | messages.Pause() | messages.Resume() | messages.Forget():
                 return self.maintenance.asked(token, message, now)
-            case Rebalance():
+            case messages.Rebalance():
                 return self.rebalancer.asked(token, message, now)
-            case Erase():
+            case messages.Erase():
                 return self.erasures.asked(token, message, now)
-            case ConfirmFolder():
+            case messages.ConfirmFolder():
                 return self._confirm(token, message.prefix)
-            case ClaimVersions():
+            case messages.ClaimVersions():
                 return [
                     Answer(token, self.claims.asked(message, now) or Pong("balancer", 0, self._head.epoch))
                 ]
-            case Ping():
+            case messages.Ping():
                 return [Answer(token, Pong("balancer", 0, self._head.epoch, 0, self.decisions.handed))]
         raise AssertionError(f"no handler for {type(message).__name__}")
 
-    def _reserve(self, token: int, request: Reserve, is_from_admin: bool, now: float) -> Effects:
+    def _reserve(self, token: int, request: messages.Reserve, is_from_admin: bool, now: float) -> Effects:
         if refusal := config_refusal(request, self.catalog):
             return [Answer(token, refusal)]
-        if not isinstance(request, Redeem):
+        if not isinstance(request, messages.Redeem):
             return self.batches.reserve(token, request, is_from_admin, now)
         effects: Effects = []
         for receipt in request.receipts:
@@ -342,8 +282,8 @@ class Balancer:
         reply = Pong("balancer", 0, self._head.epoch)
         return self.decisions.submit(decision, lambda number, now: [Answer(token, reply)])[1]
 
-    def _list(self, token: int, message: List | Versions, now: float) -> Effects:
-        if isinstance(message, List):
+    def _list(self, token: int, message: messages.List | messages.Versions, now: float) -> Effects:
+        if isinstance(message, messages.List):
             return self.listings.asked(token, message, now)
         if not self.clock.is_set:
             return [Answer(token, Error(TryAgain.code, "the balancer is starting", TICK_S))]
@@ -352,18 +292,18 @@ class Balancer:
             return [Answer(token, doubt)]
         return self.listings.asked_versions(token, message, self.clock.wall(now), now)
 
-    def _server_asked(self, event: ServerAsked, now: float) -> Effects:
+    def _server_asked(self, event: events.ServerAsked, now: float) -> Effects:
         message = event.message
-        if isinstance(message, Hello):
+        if isinstance(message, messages.Hello):
             return self._hello(event.token, message, now)
         server = self._by_incarnation(message.incarnation)
         if server is None:
             self.counters["reports of strangers"] += 1
             return [Answer(event.token, Error(Refused.code, "server is not registered: send Hello first"))]
-        if isinstance(message, Stored):
+        if isinstance(message, messages.Stored):
             applied, fresh = self.sync.stored(server.number, message.incarnation, message.changes, now)
             return [Answer(event.token, applied), *self._applied(server.number, fresh, now)]
-        assert isinstance(message, CopyFailed)
+        assert isinstance(message, messages.CopyFailed)
         text = f"{server.name}: {message.text}"
         silence = self.partitions.silent(server.number, message.source, now) if message.silent else []
         if message.job:
@@ -377,7 +317,7 @@ class Balancer:
             failed = self.validator.refuse(server, NO_ORDER, message.text)
         return [Answer(event.token, Pong("balancer", 0, self._head.epoch)), *failed]
 
-    def _hello(self, token: int, hello: Hello, now: float) -> Effects:
+    def _hello(self, token: int, hello: messages.Hello, now: float) -> Effects:
         knows = self._knows_start(hello.start_epoch, hello.start_nonce)
         refusal = self.members.examine(hello, knows, self.decisions.durable)
         if refusal is not None:
@@ -395,7 +335,7 @@ class Balancer:
             effects += self.decisions.submit(decision, lambda number, now: [])[1]
             self._add(self.members.by_id[hello.server])
         server = self.members.by_id[hello.server]
-        welcome = Welcome(
+        welcome = messages.Welcome(
             self._head.cluster, self._head.epoch, self._head.nonce, self.decisions.durable, server.number,
             self._config.beat_s, self._config.period_s, self.closure.stamp(),
         )  # fmt: skip
@@ -406,7 +346,7 @@ class Balancer:
         fresh = self.members.join(server, hello, now)
         if fresh:
             effects.append(Log("info", f"{server.name} joined at {server.pages_endpoint}"))
-            effects.append(Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
+            effects.append(events.Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
             self.loads.restarted(server.number, now)
             self.dispatcher.worker(server.number, server.incarnation)
             self.partitions.renewed(server.number)
@@ -425,7 +365,7 @@ class Balancer:
             self.sync.stop(server.number)
             self.health.unwatch(server.number)
             self.dispatcher.worker(server.number, None)
-            effects.append(Disconnect(server.number))
+            effects.append(events.Disconnect(server.number))
         return effects + self._changed(followers, now)
 
     def _by_incarnation(self, incarnation: int) -> Server | None:
@@ -433,7 +373,7 @@ class Balancer:
         same = [s for s in self.members.by_number.values() if s.incarnation == incarnation and incarnation]
         return same[0] if len(same) == 1 else None
 
-    def _beaten(self, event: Beaten, now: float) -> Effects:
+    def _beaten(self, event: events.Beaten, now: float) -> Effects:
         server, changed = self.members.beat(event.peer, event.incarnation, event.sequence, now)
         effects: Effects = []
         if server is not None:
@@ -462,15 +402,15 @@ class Balancer:
         match purpose:
             case Probe():
                 return self._probed(server, purpose.asked_at, answer, now)
-            case Summing() if isinstance(answer, SumsAre):
+            case Summing() if isinstance(answer, messages.SumsAre):
                 return self._compared(server, self.sync.sums(server.number, purpose.comparison, answer), now)
-            case Reading() if isinstance(answer, ManifestPage):
+            case Reading() if isinstance(answer, messages.ManifestPage):
                 effects, misplaced = self.sync.page(server.number, purpose.comparison, answer, now)
                 if misplaced:
                     effects += self.validator.refuse(server, WRONG_BUCKET, misplaced)
                 effects += self._holds(server.number, answer.records, now)
                 return self._compared(server, effects, now)
-            case Catching() if isinstance(answer, ChangesAre):
+            case Catching() if isinstance(answer, messages.ChangesAre):
                 effects, fresh = self.sync.caught_up(server.number, purpose.comparison, answer, now)
                 return self._compared(server, effects + self._applied(server.number, fresh, now), now)
             case Reading() if answer is None:
@@ -515,7 +455,7 @@ class Balancer:
             effects += self._changed([server], now)
         return effects
 
-    def _applied(self, number: int, changes: list[Change], now: float) -> Effects:
+    def _applied(self, number: int, changes: list[messages.Change], now: float) -> Effects:
         """Pass the changes of a web server's store to the writes and jobs that wait for them."""
         effects: Effects = []
         for change in changes:
@@ -525,7 +465,7 @@ class Balancer:
                 self._drops(number)
         return effects
 
-    def _holds(self, number: int, records: list[Record], now: float) -> Effects:
+    def _holds(self, number: int, records: list[messages.Record], now: float) -> Effects:
         warnings = self.validator.records(self.members.by_number[number], records)
         self.repair.stored(number, records, now)
         return warnings + self.batches.stored(number, records, now)
@@ -540,7 +480,7 @@ class Balancer:
         self.garbage.reported(number)
         self.surplus.reported(number)
 
-    def _persisted(self, event: Persisted, now: float) -> Effects:
+    def _persisted(self, event: events.Persisted, now: float) -> Effects:
         return self.leases.persisted(event.number, self.decisions.names(event.number), now) + self._show(now)
 
     def _show(self, now: float) -> Effects:
@@ -552,22 +492,22 @@ class Balancer:
             effects += self.batches.decided(number, now)
         return effects
 
-    def _link_up(self, event: LinkUp, now: float) -> Effects:
+    def _link_up(self, event: events.LinkUp, now: float) -> Effects:
         self.members.link_up(event.server)
         self.dispatcher.worker(event.server, self.members.by_number[event.server].incarnation)
         return []
 
-    def _link_down(self, event: LinkDown, now: float) -> Effects:
+    def _link_down(self, event: events.LinkDown, now: float) -> Effects:
         # Jobs queued on the PUSH socket are lost. They are sent again when the server reconnects.
         self.dispatcher.worker(event.server, None)
         return self._changed(self.members.link_down(event.server, now), now)
 
-    def _copies_changed(self, event: CopiesChanged, now: float) -> Effects:
+    def _copies_changed(self, event: events.CopiesChanged, now: float) -> Effects:
         self.members.copies = event.copies
         self.surplus.disturbed(now)
         return [Log("info", f"the number of copies of each file is now {event.copies}")]
 
-    def _tick(self, event: Tick, now: float) -> Effects:
+    def _tick(self, event: events.Tick, now: float) -> Effects:
         is_between_ticks = self.wake_at() <= now < self._next_tick
         effects = self.listings.step(now) + self.health.extra_probes(now)
         if is_between_ticks:
@@ -614,15 +554,15 @@ class Balancer:
         effects: Effects = []
         self.lookup.states_changed()
         for server in changed:
-            if server.liveness == DEAD:
+            if server.liveness == messages.DEAD:
                 self.sync.stop(server.number)
                 self.health.unwatch(server.number)
                 self.dispatcher.worker(server.number, None)
                 self.partitions.renewed(server.number)
-                effects.append(Disconnect(server.number))
+                effects.append(events.Disconnect(server.number))
             elif server.incarnation and server.number not in self.health:
                 # A dead server came back without registering: its sockets are closed, its page list stale.
-                effects.append(Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
+                effects.append(events.Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
                 effects += self.sync.begin(server)
                 self.dispatcher.worker(server.number, server.incarnation)
                 self.health.watch(server.number, now)
@@ -631,8 +571,8 @@ class Balancer:
                 self._logged_states[server.number] = server.state
                 effects += self.leases.states_changed()
                 self.surplus.disturbed(now)
-                why = f": {server.unhealthy}" if server.unhealthy and server.state == SUSPECT else ""
-                level = "warning" if server.state in (DEAD, CONTESTED) else "info"
+                why = f": {server.unhealthy}" if server.unhealthy and server.state == messages.SUSPECT else ""
+                level = "warning" if server.state in (messages.DEAD, messages.CONTESTED) else "info"
                 effects.append(Log(level, f"{server.name} is {server.state}{why}"))
             self.loads.open(server.number, server.live, now)
         return effects + self.batches.servers_changed(now)

@@ -18,8 +18,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.balancer.core.clock import Clock
-from dws.balancer.core.effects import Ask, Connect, Rebuilt
-from dws.balancer.core.events import Answered, Beaten, ClientAsked, Event, ServerAsked, Tick, Unanswered
+from dws.balancer.core.events import (
+    Answered,
+    Ask,
+    Beaten,
+    ClientAsked,
+    Connect,
+    Event,
+    Rebuilt,
+    ServerAsked,
+    Tick,
+    Unanswered,
+)
 from dws.balancer.history.rebuilding import disables_rules, rebuilt_pages
 from dws.balancer.recovery.closure import CLOSED, stamp_of, unconfirmed_text
 from dws.catalog.layout import number_key

@@ -25,33 +25,14 @@ from dws.balancer.requests.batches import Batches
 from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
-from dws.balancer.requests.quotas import HistoryLimit
-from dws.balancer.requests.space_use import SpaceReporter
+from dws.balancer.requests.quotas import HistoryLimit, SpaceReporter
 from dws.catalog.catalog import Catalog
 from dws.catalog.entries import name_in
 from dws.primitives.versions import old_peer_refusal
+from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.limits import REFUSED_MAX
-from dws.protocol.messages import (
-    AppGroupStatus,
-    AppStatus,
-    BalancerStatus,
-    Because,
-    Choice,
-    ClusterStatus,
-    EtcdMemberStatus,
-    FrontEndStatus,
-    Holder,
-    NodeStatsAre,
-    OwnCopies,
-    PageStat,
-    RefusedServer,
-    RepairStatus,
-    ServerStatus,
-    Stat,
-    Stated,
-    Why,
-)
+from dws.protocol.messages import Holder, RefusedServer
 from dws.stores.interface import CatalogHead
 
 _EXAMPLES: Final = 3
@@ -84,11 +65,11 @@ class BalancerComponents(Protocol):
     clock: Clock
     counters: Counter[str]
     counted_elsewhere: Mapping[str, Mapping[str, int]]
-    standing: Callable[[], tuple[list[BalancerStatus], str]]
-    etcd_members: Callable[[], list[EtcdMemberStatus]]
-    apps: Callable[[float], list[AppStatus]]
-    app_groups: Callable[[float], list[AppGroupStatus]]
-    front_ends: Callable[[float], list[FrontEndStatus]]
+    standing: Callable[[], tuple[list[messages.BalancerStatus], str]]
+    etcd_members: Callable[[], list[messages.EtcdMemberStatus]]
+    apps: Callable[[float], list[messages.AppStatus]]
+    app_groups: Callable[[float], list[messages.AppGroupStatus]]
+    front_ends: Callable[[float], list[messages.FrontEndStatus]]
 
 
 class StatusReporter:
@@ -99,9 +80,9 @@ class StatusReporter:
         self._started = now
         self._space = SpaceReporter(parts.catalog)
 
-    def stat(self, request: Stat) -> Stated:
+    def stat(self, request: messages.Stat) -> messages.Stated:
         catalog, holders = self._parts.catalog, dict[int, list[Holder]]()
-        stats: list[PageStat | None] = []
+        stats: list[messages.PageStat | None] = []
         for name in request.names:
             if (entry := catalog.current.get(name)) is None:
                 stats.append(None)
@@ -110,10 +91,10 @@ class StatusReporter:
             if subgroup.number not in holders:
                 servers = [self._parts.members.by_number[number] for number in subgroup.key.holders]
                 holders[subgroup.number] = [Holder(each.name, each.state, each.place) for each in servers]
-            stats.append(PageStat(entry.record(name), holders[subgroup.number]))
-        return Stated(stats)
+            stats.append(messages.PageStat(entry.record(name), holders[subgroup.number]))
+        return messages.Stated(stats)
 
-    def why(self, request: Why, now: float) -> Because:
+    def why(self, request: messages.Why, now: float) -> messages.Because:
         parts = self._parts
         entry = parts.catalog.pages.get(request.name)
         holders = entry.holders if entry else ()
@@ -122,7 +103,7 @@ class StatusReporter:
         servers = list(parts.members.by_id.values())
         uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
         choices = [self._choice(server, holders, live, uploads, now) for server in servers]
-        return Because(self._config.policy, entry.version if entry else 0, chosen, choices)
+        return messages.Because(self._config.policy, entry.version if entry else 0, chosen, choices)
 
     def _choice(
         self,
@@ -131,7 +112,7 @@ class StatusReporter:
         live: list[int],
         uploads: dict[int, float],
         now: float,
-    ) -> Choice:
+    ) -> messages.Choice:
         loads = self._parts.loads
         load = loads.servers[server.number]
         holds = server.number in holders
@@ -144,14 +125,14 @@ class StatusReporter:
         troubles = [server.unhealthy, "its disk is full" if server.disk_full else ""]
         reason = "; ".join([reason, *filter(None, troubles)])
         waiting, assigned = loads.pages_left(server.number, now)
-        return Choice(
+        return messages.Choice(
             server.name, server.state, holds,
             loads.download_load_s(server.number, now) if server.live else None,
             uploads.get(server.number), load.rtt_s, waiting, assigned,
             load.per_page_s, load.beat.workers if load.beat else 0, reason, server.place,
         )  # fmt: skip
 
-    def status(self, now: float) -> ClusterStatus:
+    def status(self, now: float) -> messages.ClusterStatus:
         parts = self._parts
         copies = [0, 0, 0, 0]
         for (_, holders), group in parts.catalog.groups.items():
@@ -159,7 +140,7 @@ class StatusReporter:
             copies[min(live, 3)] += group.pages
         servers = list(parts.members.by_id.values())
         uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
-        return ClusterStatus(
+        return messages.ClusterStatus(
             self._head.cluster, self._head.epoch, parts.decisions.durable, self._config.policy,
             parts.members.copies, parts.catalog.totals.pages, parts.catalog.totals.size_bytes, copies,
             len(parts.batches.open_batches), parts.garbage.count(), now - self._started,
@@ -185,11 +166,11 @@ class StatusReporter:
             own_copies=self._own_copies(),
         )  # fmt: skip
 
-    def _own_copies(self) -> list[OwnCopies]:
-        groups, found = self._parts.catalog.groups, dict[int, OwnCopies]()
+    def _own_copies(self) -> list[messages.OwnCopies]:
+        groups, found = self._parts.catalog.groups, dict[int, messages.OwnCopies]()
 
         def add(copies: int, pages: int, size_bytes: int, keys: Iterable[str]) -> None:
-            own = found.setdefault(copies, OwnCopies(copies))
+            own = found.setdefault(copies, messages.OwnCopies(copies))
             own.pages += pages
             own.size_bytes += size_bytes
             own.names = sorted({*own.names, *map(name_in, islice(keys, _EXAMPLES - len(own.names)))})
@@ -210,7 +191,7 @@ class StatusReporter:
                 refused.append(RefusedServer(each.name, 0, error.code, str(error), each.last_beat_age_s))
         return refused[:REFUSED_MAX]
 
-    def _repair(self, now: float) -> RepairStatus:
+    def _repair(self, now: float) -> messages.RepairStatus:
         parts = self._parts
         status = parts.repair.status(now)
         status.surplus = parts.surplus.count()
@@ -219,11 +200,11 @@ class StatusReporter:
         status.damaged = sum(beat.damaged for beat in beats if beat is not None)
         return status
 
-    def node_stats(self, now: float) -> NodeStatsAre:
+    def node_stats(self, now: float) -> messages.NodeStatsAre:
         """Return the balancer's counters. It serves no pages, so there are no page statistics."""
         period_s = self._config.period_s
         counters = {name: float(count) for name, count in self._counters().items()}
-        return NodeStatsAre("balancer", period_s, (now - self._started) % period_s, counters, [], [])
+        return messages.NodeStatsAre("balancer", period_s, (now - self._started) % period_s, counters, [], [])
 
     def _counters(self) -> dict[str, int]:
         parts = self._parts
@@ -234,7 +215,7 @@ class StatusReporter:
             counters |= {f"{where} {name}": count for name, count in counts.items()}
         return counters
 
-    def _server_status(self, server: Server, uploads: dict[int, float], now: float) -> ServerStatus:
+    def _server_status(self, server: Server, uploads: dict[int, float], now: float) -> messages.ServerStatus:
         parts = self._parts
         load = parts.loads.servers[server.number]
         beat = load.beat
@@ -244,7 +225,7 @@ class StatusReporter:
         to_move, to_move_bytes = parts.maintenance.to_move(server)
         # A live server also renews its registration, which ends its silence but is not a heartbeat.
         beat_age_s = now - load.beat_at if beat and server.preferred else parts.members.silence_s(server, now)
-        return ServerStatus(
+        return messages.ServerStatus(
             number=server.number,
             name=server.name,
             state=server.state,

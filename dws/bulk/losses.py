@@ -19,7 +19,7 @@ from dws.primitives.grouping import grouped
 from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, DEAD, JOINING, Action, PageVersion, Step, Versions, View
-from dws.protocol.namespace import SYSTEM, is_reserved_name, kind_of
+from dws.protocol.names import SYSTEM, is_reserved_name, kind_of
 from dws.runtime.spill import SpilledList
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple, Self
 from msgspec import Struct
 
 from dws.access.basic_auth import states_above
-from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import as_headers, second_password_hazards, under_two_passwords
 from dws.access.exposure import (
+    BlockingChange,
     Guards,
     Transition,
     can_protect,
@@ -29,10 +29,9 @@ from dws.access.password_lines import (
     skipped_blocks,
 )
 from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
-from dws.access.replaced_pages import is_public
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
-from dws.access.visibility import opened_examples, published_at
+from dws.access.visibility import is_public, opened_examples, published_at
 from dws.errors import ErrorReason
 from dws.hazards import (
     ALLOW_PUBLIC,
@@ -47,16 +46,14 @@ from dws.hazards import (
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import Record
-from dws.protocol.names import RESERVATIONS_PREFIX, folders_above, site_of
-from dws.protocol.namespace import FILES, Kind, kind_of
+from dws.protocol.names import FILES, RESERVATIONS_PREFIX, Kind, folders_above, kind_of, site_of
 from dws.protocol.releases import is_state
 from dws.protocol.urls import is_netlify_toml, is_rules_file
 from dws.runtime.spill import spilled_set
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.paging import pages_of
-from dws.sdk.publication import released_prefix_hazards
-from dws.sdk.secret_search import StoredFile, secret_hazards_among
+from dws.sdk.publication import StoredFile, released_prefix_hazards, secret_hazards_among
 from dws.sdk.stored_guards import GuardReader
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.sdk.transport.thread_runner import complete

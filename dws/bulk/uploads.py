@@ -7,14 +7,13 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from dws.access.replaced_pages import is_public
+from dws.access.visibility import is_public
 from dws.bulk.review import FileChange
 from dws.client.results import OnProgress, UploadResult
 from dws.hazards import Consent, require_accepted
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import LocalPath, checked_directory
-from dws.sdk.inputs.file_scan import PlannedFile, scan_tree, with_page_names
-from dws.sdk.inputs.hidden_files import HiddenFiles
+from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile, scan_tree, with_page_names
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.tenancy.config import ClusterConfig
 

@@ -4,22 +4,10 @@ from collections.abc import Iterable
 from enum import Flag, auto
 from typing import NamedTuple
 
+from dws.catalog import layout
 from dws.catalog.entries import decode_entry
 from dws.catalog.expiry_index import expiring_key
-from dws.catalog.layout import (
-    CONFIRMATIONS,
-    HISTORY,
-    LISTED,
-    PAGES,
-    RANK_BYTES,
-    RANKS,
-    STRAYS,
-    VERSIONS,
-    history_prefix,
-    number_key,
-    position_of,
-    version_key,
-)
+from dws.catalog.layout import position_of
 from dws.catalog.placement_groups import decode_counts, member_key
 from dws.catalog.tables import Rows
 from dws.stores.interface import Decision
@@ -43,26 +31,26 @@ class Footprint(NamedTuple):
 
     def read(self, rows: Rows, name: str, version: int) -> None:
         """Read the rows of one of the pages."""
-        if Use.CURRENT in self.use and (raw := rows.get(PAGES + name.encode())):
+        if Use.CURRENT in self.use and (raw := rows.get(layout.PAGES + name.encode())):
             entry = decode_entry(raw)
             self._read_location(rows, name, entry.version)
             if entry.expires:
                 rows.get(expiring_key(name))
             if entry.stored_revision and entry.stored_revision.lock:
-                rows.get(CONFIRMATIONS + name.encode())
+                rows.get(layout.CONFIRMATIONS + name.encode())
         if Use.PAST in self.use:
-            rank = (rows.get(RANKS + position_of(name, version)) if version > 0 else None) or b""
-            for table in (HISTORY, LISTED):
-                rows.get(history_prefix(table, name) + rank[:RANK_BYTES])
+            rank = (rows.get(layout.RANKS + position_of(name, version)) if version > 0 else None) or b""
+            for table in (layout.HISTORY, layout.LISTED):
+                rows.get(layout.history_prefix(table, name) + rank[:layout.RANK_BYTES])
         if version > 0:
             self._read_location(rows, name, version)
 
     def _read_location(self, rows: Rows, name: str, version: int) -> None:
-        position, counts = position_of(name, version), rows.get(VERSIONS + version_key(version))
+        position, counts = position_of(name, version), rows.get(layout.VERSIONS + layout.version_key(version))
         for number in decode_counts(counts) if counts else ():
             rows.get(member_key(number, position))
         for number in self.inventories:
-            rows.get(STRAYS + number_key(number) + position)
+            rows.get(layout.STRAYS + layout.number_key(number) + position)
 
 
 def decision_footprint(decisions: Iterable[Decision]) -> Footprint:

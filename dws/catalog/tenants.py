@@ -13,8 +13,7 @@ from dws.catalog.layout import FOLDERS, HISTORY
 from dws.catalog.tables import Tables, end_of
 from dws.catalog.totals import CounterRows, Totals
 from dws.protocol.messages import FolderUsage, Record, SpaceUse
-from dws.protocol.names import MULTIPART_PARTS
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import MULTIPART_PARTS, Kind, kind_of
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import (
     DOMAINS,

@@ -14,8 +14,7 @@ from dws.cli import output
 from dws.cli.history_text import command_text
 from dws.cli.session import Session
 from dws.errors import DwsError, NotFound
-from dws.protocol.names import RELEASES_FOLDER, name_error, site_of
-from dws.protocol.namespace import RELEASES, kind_of
+from dws.protocol.names import RELEASES, RELEASES_FOLDER, kind_of, name_error, site_of
 from dws.protocol.releases import (
     Release,
     SiteState,
@@ -121,7 +120,7 @@ def resolve_served_page(client: Client, name: str, others: Sequence[str]) -> str
 
 
 def _stored_as(client: Client, site: str, state: SiteState, release: Release, name: str) -> str | None:
-    from dws.access.replaced_pages import was_served  # `dws ls` and `dws get` start without it
+    from dws.access.visibility import was_served  # `dws ls` and `dws get` start without it
 
     if not release.manifest:
         page, state_page = client.stat([name, state_name(site)])

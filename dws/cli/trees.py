@@ -13,8 +13,7 @@ from typing import Final
 
 from dws.cli.output import printable, warn
 from dws.errors import BadName, DwsError
-from dws.protocol.names import check_name, name_error
-from dws.protocol.namespace import SYSTEM, kind_of
+from dws.protocol.names import SYSTEM, check_name, kind_of, name_error
 from dws.sdk.inputs.local_names import file_identity, is_link, nearest_existing, windows_name_error
 
 #: A page name, and its path relative to the target directory.

@@ -8,8 +8,8 @@ from math import inf
 from typing import Final, NoReturn
 
 from dws.catalog.catalog import Catalog
+from dws.catalog.listing import list_versions
 from dws.catalog.tables import Rows, Tables
-from dws.catalog.version_listing import list_versions
 from dws.client.lease import Lease
 from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import DwsError, Unavailable

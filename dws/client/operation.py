@@ -12,25 +12,11 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
-from dws.client.locations import Locations
-from dws.client.replica_weights import ReplicaWeights
+from dws.client.locations import Locations, ReplicaWeights
 from dws.errors import DwsError, TimedOut, Unreachable
 from dws.primitives.plurals import names_text
+from dws.protocol import messages
 from dws.protocol.limits import BATCH_MAX_PAGES, DIRECT_MAX_BYTES, LIST_MAX_ENTRIES, RECEIPTS_MAX, TICKET_S
-from dws.protocol.messages import (
-    Because,
-    Error,
-    List,
-    Listing,
-    Located,
-    ReadSnapshot,
-    ServerRef,
-    Stat,
-    Stated,
-    Stored,
-    Ticket,
-    Why,
-)
 from dws.protocol.places import nearness
 from patterns.line import Line
 
@@ -51,7 +37,7 @@ _PENALTY_MAX_S: Final = 60.0
 
 
 class _Held(NamedTuple):
-    ticket: Ticket
+    ticket: messages.Ticket
     until: float
     changed: set[str]
 
@@ -61,11 +47,11 @@ class _Tickets:
 
     def __init__(self) -> None:
         self.paused_until = -inf
-        self.receipts: deque[Stored] = deque(maxlen=RECEIPTS_MAX)
+        self.receipts: deque[messages.Stored] = deque(maxlen=RECEIPTS_MAX)
         """The next request takes all receipts, so that those of each server reach the balancer in order."""
         self._held: deque[_Held] = deque(maxlen=_HELD_MAX)
 
-    def add(self, ticket: Ticket, now: float) -> None:
+    def add(self, ticket: messages.Ticket, now: float) -> None:
         self._held.append(_Held(ticket, now + TICKET_S / 2, set()))
 
     def changed(self, names: Collection[str]) -> None:
@@ -75,7 +61,7 @@ class _Tickets:
         while self._held and len(self._held[0].changed) > BATCH_MAX_PAGES:
             self._held.popleft()
 
-    def take(self, names: Collection[str], now: float) -> Ticket | None:
+    def take(self, names: Collection[str], now: float) -> messages.Ticket | None:
         """Remove and return the newest ticket, if it is good for these pages."""
         if not self._held or now < self.paused_until:
             return None
@@ -129,7 +115,7 @@ class Directory:
         """The location cache, or None if every read queries the balancer."""
         self.epoch = 0
         self.table = 0
-        self.servers: dict[int, ServerRef] = {}
+        self.servers: dict[int, messages.ServerRef] = {}
         self.nearness: dict[int, int] = {}
         """How close each server is to this client (higher is closer). Empty if `place` is not set."""
         self.weights = ReplicaWeights(Random())
@@ -153,7 +139,7 @@ class Directory:
         """True if the network has proved fast enough for the client to upload to all replicas itself."""
         return any(line.piece_bytes >= DIRECT_MAX_BYTES for line in self._lines_up.values())
 
-    def learn(self, located: Located) -> None:
+    def learn(self, located: messages.Located) -> None:
         self.epoch = located.epoch
         if located.servers is not None:
             self.table = located.table
@@ -191,12 +177,12 @@ class Directory:
         if self.locations is None:
             return
         match request, answer:
-            case Stat(names), Stated(pages):
+            case messages.Stat(names), messages.Stated(pages):
                 versions = [page.record.version if page is not None else 0 for page in pages]
                 self.locations.saw(dict(zip(names, versions, strict=False)))
-            case _, Listing(records):
+            case _, messages.Listing(records):
                 self.locations.saw({record.name: record.version for record in records})
-            case Why(name), Because():
+            case messages.Why(name), messages.Because():
                 self.locations.saw({name: answer.version})
 
     def avoid(self, now: float) -> list[int]:
@@ -314,7 +300,7 @@ class Operation:
     def heard_balancer(self, answer: object = None) -> None:
         self._heard_balancer = True
         self._asked_balancer = False
-        self._why_leaderless = answer.text if type(answer) is Error and answer.leader == "" else ""
+        self._why_leaderless = answer.text if type(answer) is messages.Error and answer.leader == "" else ""
 
     def to_balancer(
         self, message: Any, tag: Any, timeout_s: float = BALANCER_TIMEOUT_S, names: int = 0
@@ -349,7 +335,7 @@ class SimpleRequest(Operation):
 
     def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
         self.heard_balancer(message)
-        if isinstance(message, Error):
+        if isinstance(message, messages.Error):
             if message.retry_s:
                 self._last_error = message.text
                 return self.pause(now, message.retry_s)
@@ -367,10 +353,10 @@ class SimpleRequest(Operation):
 def _names_in(request: Any) -> int:
     """Return how many pages a request can cover, to scale its timeout."""
     match request:
-        case Stat(names):
+        case messages.Stat(names):
             return len(names)
-        case List(limit=limit):
+        case messages.List(limit=limit):
             return int(limit)
-        case ReadSnapshot():
+        case messages.ReadSnapshot():
             return LIST_MAX_ENTRIES
     return 0

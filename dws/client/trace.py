@@ -12,31 +12,9 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import TryAgain
+from dws.protocol import messages
 from dws.protocol.addresses import split_list
-from dws.protocol.messages import (
-    NO_ROOM,
-    Await,
-    ClientRequest,
-    Commit,
-    Digests,
-    Doubt,
-    Error,
-    Fetch,
-    Fetched,
-    Locate,
-    Located,
-    MalformedMessage,
-    Outcome,
-    PageRequest,
-    Ping,
-    Read,
-    Reserve,
-    Reserved,
-    ServerRef,
-    Stage,
-    Staged,
-    decode_reply,
-)
+from dws.protocol.messages import NO_ROOM
 from patterns.request_reply import HEADER_BYTES
 
 SENT, NOT_SENT = "sent", "not sent"
@@ -48,16 +26,16 @@ BALANCER: Final = "balancer"
 _REMEMBERED_MAX: Final = 10_000
 
 #: Request types that a long operation sends in large numbers.
-_BULK_TYPES: Final = (Read, Stage, Fetch)
+_BULK_TYPES: Final = (messages.Read, messages.Stage, messages.Fetch)
 #: Request types whose reply carries the requested item, so a repeat means that the reply was unusable.
-_DATA_TYPES: Final = (Locate, Reserve, Fetch, Read, Digests)
+_DATA_TYPES: Final = (messages.Locate, messages.Reserve, messages.Fetch, messages.Read, messages.Digests)
 #: Retry reasons for the request types that can be repeated even though the reply was correct.
 _RETRY_REASONS: Final[dict[Any, str]] = {
-    Locate: "no replica could serve the file, so all names are looked up again",
-    Reserve: "the upload needs other servers",
+    messages.Locate: "no replica could serve the file, so all names are looked up again",
+    messages.Reserve: "the upload needs other servers",
 }
 
-_decode_request = msgspec.msgpack.Decoder(ClientRequest | PageRequest).decode
+_decode_request = msgspec.msgpack.Decoder(messages.ClientRequest | messages.PageRequest).decode
 
 
 class TraceStep(Struct):
@@ -167,14 +145,14 @@ class Trace:
         step = self._step(SENT if is_on_the_way else NOT_SENT, now, request_id, endpoint, content)
         step.control_bytes, step.data_bytes = HEADER_BYTES + len(body), data_bytes
         step.note = self._retry_note(content, peer)
-        if type(content) is Doubt:
+        if type(content) is messages.Doubt:
             self._last_failure[peer] = f"{_peer_text(peer)} sent corrupt data"
         if type(content) in _DATA_TYPES:
             _remember(self._in_flight, dict.fromkeys(_subjects(content), peer))
         step.is_new_peer = endpoint not in self._known_endpoints
         self._known_endpoints.add(endpoint)
-        chunk_bytes = content.length if type(content) is Read else None
-        chunk_bytes = data_bytes if type(content) is Stage else chunk_bytes
+        chunk_bytes = content.length if type(content) is messages.Read else None
+        chunk_bytes = data_bytes if type(content) is messages.Stage else chunk_bytes
         step.is_routine = is_on_the_way and self._is_repetitive(step)
         leg = self._leg(step)
         leg.requests += 1
@@ -187,7 +165,7 @@ class Trace:
 
     def received(self, now: float, request_id: int, body: Any, data_bytes: int) -> TraceStep:
         """Return the `dws trace` row for the reply to a pending request, and update the trace's totals."""
-        content = _decoded(decode_reply, body)
+        content = _decoded(messages.decode_reply, body)
         request = self._end(request_id)
         step = self._follow_up(request, UNREADABLE if content is None else REPLY, now, content)
         step.control_bytes, step.data_bytes = HEADER_BYTES + len(body), data_bytes
@@ -202,7 +180,7 @@ class Trace:
             _remember(self._received, dict.fromkeys(received, step.peer))
         step.is_routine = sent.is_routine and bool(sent.note) if failed else type(sent.content) in _BULK_TYPES
         self._add_reply(request.leg, step)
-        self.counters["errors"] += type(content) is Error
+        self.counters["errors"] += type(content) is messages.Error
         self._depth = request.depth
         return step
 
@@ -226,7 +204,7 @@ class Trace:
 
     def late(self, now: float, request_id: int, endpoint: str, body: Any) -> TraceStep:
         """Add a late reply to the trace: one that the client dropped because it was no longer waiting."""
-        content = _decoded(decode_reply, body)
+        content = _decoded(messages.decode_reply, body)
         request = self._expired.get(request_id)
         if request is None:
             step = self._step(LATE, now, request_id, endpoint, content)
@@ -238,7 +216,7 @@ class Trace:
 
     def new_jobs(self, reply: TraceStep) -> list[TraceStep]:
         """Return a row for each backup job that a reply is the first to report. No client sees a job."""
-        jobs = reply.content.jobs[self.counters[JOB] :] if type(reply.content) is Outcome else []
+        jobs = reply.content.jobs[self.counters[JOB] :] if type(reply.content) is messages.Outcome else []
         self.counters[JOB] += len(jobs)
         return [TraceStep(JOB, reply.at_s, 0, 0, to, "", "copy", {"source": it}, 0, 0) for it, to in jobs]
 
@@ -303,12 +281,12 @@ class Trace:
 
     def _learn(self, content: Any) -> None:
         """Remember the server names and the leader's address in a reply, to label later trace rows."""
-        if type(content) is Error and content.leader:
+        if type(content) is messages.Error and content.leader:
             self._peers[content.leader] = BALANCER
-        servers: Iterable[ServerRef] = ()
-        if type(content) is Located:
+        servers: Iterable[messages.ServerRef] = ()
+        if type(content) is messages.Located:
             servers = content.servers or ()
-        elif type(content) is Reserved and content.primary is not None:
+        elif type(content) is messages.Reserved and content.primary is not None:
             servers = (content.primary, *content.backups)
         for server in servers:
             self.names[server.number] = server.name
@@ -319,15 +297,15 @@ class Trace:
         subjects = _subjects(sent)
         if content is None:
             return dict.fromkeys(subjects, (peer, f"the reply from {_peer_text(peer)} cannot be decoded"))
-        if type(content) is Error:
+        if type(content) is messages.Error:
             wait = f" in {content.retry_s:g} s" if content.code == TryAgain.code and content.retry_s else ""
             return dict.fromkeys(subjects, (peer, f"{_peer_text(peer)} replied {content.code}{wait}"))
-        if type(content) is Fetched:
+        if type(content) is messages.Fetched:
             pairs = zip(subjects, content.sizes, strict=False)
             return {subject: (peer, _fetch_failure(peer, size)) for subject, size in pairs if size < 0}
-        if type(content) is Located and content.later:
+        if type(content) is messages.Located and content.later:
             return dict.fromkeys(subjects, (peer, "no server with a replica was ready"))
-        if type(content) is Staged and type(sent) is Stage and sent.parts:
+        if type(content) is messages.Staged and type(sent) is messages.Stage and sent.parts:
             last = sent.parts[-1]
             if content.have < last.offset + last.length:
                 return dict.fromkeys(subjects, (peer, f"{peer} has not received all earlier bytes"))
@@ -361,7 +339,7 @@ class Trace:
 def _decoded(decode: Any, body: Any) -> Any:
     try:
         return decode(body)
-    except MalformedMessage:
+    except messages.MalformedMessage:
         return None
 
 
@@ -387,19 +365,19 @@ def _fetch_failure(peer: str, size: int) -> str:
 def _subjects(content: Any) -> list[Hashable]:
     """Return a key for each page or chunk in a request. A later request with the same key is a retry."""
     match content:
-        case Fetch():
+        case messages.Fetch():
             return [("page", name, version) for name, version in content.pages]
-        case Read():
+        case messages.Read():
             return [("chunk", content.name, content.version, content.offset)]
-        case Digests():
+        case messages.Digests():
             return [("digests", content.name, content.version)]
-        case Stage():
+        case messages.Stage():
             return [("part", content.batch, part.page, part.offset) for part in content.parts]
-        case Reserve() | Commit() | Await():
+        case messages.Reserve() | messages.Commit() | messages.Await():
             return [(_tag(content), content.batch)]
-        case Locate():
+        case messages.Locate():
             return [("locate", *content.names)]
-        case Ping():
+        case messages.Ping():
             return [("ping",)]
     return []
 

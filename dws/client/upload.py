@@ -26,31 +26,9 @@ from dws.errors import (
     space_remedy,
 )
 from dws.primitives.versions import old_peer_refusal
+from dws.protocol import messages
 from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, DIRECT_MAX_BYTES, KIB, LEVEL
-from dws.protocol.messages import (
-    ANY,
-    Assemble,
-    Assembled,
-    AssemblePart,
-    Await,
-    Commit,
-    CommitFile,
-    CommitPage,
-    Committed,
-    Error,
-    Outcome,
-    PutPage,
-    Remove,
-    RemovePage,
-    Reserve,
-    Reserved,
-    Revise,
-    ServerRef,
-    Stage,
-    Staged,
-    Step,
-    Unstage,
-)
+from dws.protocol.messages import CommitPage, Error, Reserved, ServerRef
 from patterns.line import Share
 
 #: A backup is left out after this long without progress.
@@ -93,7 +71,7 @@ class Target(Struct):
     def take_assembled(self, reply: object, now: float) -> bool:
         """Handle a backup's reply to Assemble (None after a timeout). Return False to leave it out."""
         self.outbox.spans.is_asked = False
-        if isinstance(reply, Assembled):
+        if isinstance(reply, messages.Assembled):
             self.outbox.spans.record_progress(reply)
             self.progress_at = now
             return True
@@ -101,7 +79,7 @@ class Target(Struct):
 
     def take_staged(self, serial: int, reply: object, now: float) -> bool:
         """Handle a backup's reply to Stage (None after a timeout). Return False to leave it out."""
-        if isinstance(reply, Staged) and not self.outbox.is_lost(serial, reply.have):
+        if isinstance(reply, messages.Staged) and not self.outbox.is_lost(serial, reply.have):
             self.outbox.acknowledged(serial, reply.have)
             self.progress_at = now
             return True
@@ -161,7 +139,7 @@ class PutBatch(BatchOperation):
         self._on_stored = on_stored
         self._avoid: set[int] = set()
         self._primary: ServerRef | None = None
-        self._reserve: Reserve | None = None
+        self._reserve: messages.Reserve | None = None
         self._reserved: Reserved | None = None
         self._new: list[str] | None = None
         self._outbox: Outbox | None = None
@@ -209,7 +187,7 @@ class PutBatch(BatchOperation):
         # Avoiding recently failed servers is optional: drop it after a refusal, as there may be no others.
         avoid = self._avoid if self._last_error else self._avoid.union(self.directory.avoid(now))
         origins = [origin for each in self._span_sources for origin in each.origins][:BATCH_MAX_PAGES]
-        request = self._reserve = Reserve(
+        request = self._reserve = messages.Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX],
             direct or self._assembles_directly, self.directory.place, self._keep_s, origins,
             any(each.has_parts for each in self._span_sources), self._spread, self._wants_ticket,
@@ -217,9 +195,9 @@ class PutBatch(BatchOperation):
         )  # fmt: skip
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
 
-    def _pages(self) -> list[PutPage]:
+    def _pages(self) -> list[messages.PutPage]:
         return [
-            PutPage(
+            messages.PutPage(
                 it.name, it.size, it.digest, it.condition, it.content_type, it.expires, it.packed_extra,
                 it.lock, it.is_forced,
             )
@@ -269,7 +247,7 @@ class PutBatch(BatchOperation):
         self._keep_at = (now // _KEEP_EVERY_S + 1) * _KEEP_EVERY_S
         sends = []
         for server in [it.server for it in self._targets()] if is_due else ():
-            request = Stage(self._batch, outbox.version, server.incarnation, [])
+            request = messages.Stage(self._batch, outbox.version, server.incarnation, [])
             tag = "kept", self._attempt, self._placement, server
             sends.append(Send(server.number, request, tag, _KEEP_EVERY_S, b""))
         return sends
@@ -354,11 +332,11 @@ class PutBatch(BatchOperation):
 
     def _unstage_on(self, server: ServerRef) -> Send:
         tag = ("unstaged", self._attempt, self._placement)
-        return Send(server.number, Unstage(self._batch), tag, _UNSTAGE_TIMEOUT_S)
+        return Send(server.number, messages.Unstage(self._batch), tag, _UNSTAGE_TIMEOUT_S)
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
         """Fail the put with Conflict if a caller's version condition failed. Retry after other conflicts."""
-        conditional = {item.name for item in self._items if item.condition != ANY}
+        conditional = {item.name for item in self._items if item.condition != messages.ANY}
         # A page without a condition conflicts if it was skipped as unchanged and another client changed it.
         if names and conditional.isdisjoint(names) and self.can_repeat():
             return self.begin_anew(now)
@@ -440,7 +418,7 @@ class PutBatch(BatchOperation):
     def _stages(self, target: Target, kind: str, now: float) -> list[Send]:
         server, share, sends = target.server, target.share, []
         for serial, parts, data in target.outbox.next_messages(share):
-            request = Stage(self._batch, target.outbox.version, server.incarnation, parts)
+            request = messages.Stage(self._batch, target.outbox.version, server.incarnation, parts)
             tag = kind, self._attempt, self._placement, share, now, serial, len(data)
             sends.append(Send(server.number, request, tag, share.line.patience_s, data))
         return sends
@@ -474,7 +452,7 @@ class PutBatch(BatchOperation):
                 self._committed = False
                 return self.pause(now, message.retry_s or _RETRY_S)
             return self._restage(message, now)
-        if isinstance(message, Staged):
+        if isinstance(message, messages.Staged):
             self._tries = 0
             if outbox.is_lost(serial, message.have):
                 return self._restage(Error(NotHeld.code, "the primary server lost the uploaded data"), now)
@@ -496,8 +474,8 @@ class PutBatch(BatchOperation):
         advice = reserved.quota_advice or "Remove files, or raise the quota with `dws bucket set`"
         return Full(f"quota exceeded: {room}. {advice}", reason=ErrorReason.QUOTA)
 
-    def _assemble(self, target: Target, kind: str, parts: list[AssemblePart]) -> Send:
-        request = Assemble(self._batch, target.outbox.version, target.server.incarnation, parts)
+    def _assemble(self, target: Target, kind: str, parts: list[messages.AssemblePart]) -> Send:
+        request = messages.Assemble(self._batch, target.outbox.version, target.server.incarnation, parts)
         tag = kind, self._attempt, self._placement, target.server
         return Send(target.server.number, request, tag, _ASSEMBLE_TIMEOUT_S)
 
@@ -519,7 +497,7 @@ class PutBatch(BatchOperation):
         outbox.spans.is_asked = False
         self._tries = 0
         self._last_error = ""
-        if isinstance(message, Assembled):
+        if isinstance(message, messages.Assembled):
             outbox.spans.record_progress(message)
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
             return self._stage_more(now)
@@ -637,12 +615,12 @@ class PutBatch(BatchOperation):
         """Return a request that asks the balancer how many copies are stored, for progress reporting."""
         if self._on_stored is None:
             return []
-        request = Await(self._batch, self._seen, AWAIT_TIMEOUT_S, self._asked)
+        request = messages.Await(self._batch, self._seen, AWAIT_TIMEOUT_S, self._asked)
         tag = "news", self._attempt, self._placement
         return [self.to_balancer(request, tag, AWAIT_TIMEOUT_S + BALANCER_TIMEOUT_S)]
 
     def _take_progress(self, message: Any, now: float) -> list[Send]:
-        if not isinstance(message, Outcome) or message.state != "open":
+        if not isinstance(message, messages.Outcome) or message.state != "open":
             return []
         self._asked = message.asked
         if message.stored > self._seen and self._on_stored is not None:
@@ -656,13 +634,13 @@ class PutBatch(BatchOperation):
         self._may_be_decided = True
         fields = self._batch, outbox.version, server.incarnation, pages, data is not None, self._copies
         file = self._spool.file if self._spool and outbox.takes_file else None
-        request = CommitFile(*fields, file=file) if file else Commit(*fields)
+        request = messages.CommitFile(*fields, file=file) if file else messages.Commit(*fields)
         tag = (kind, self._attempt, self._placement, server.number)
         return Send(server.number, request, tag, _COMMIT_TIMEOUT_S, data)
 
     def _take_committed(self, outbox: Outbox, message: Any, now: float) -> list[Send]:
         with_bytes, self._with_bytes = self._with_bytes, False
-        if isinstance(message, Committed):
+        if isinstance(message, messages.Committed):
             if with_bytes:
                 self._on_staged(outbox.size_bytes)
             return []
@@ -689,7 +667,7 @@ class PutBatch(BatchOperation):
                     self.directory.penalize(server, now)
         return sends
 
-    def still_open(self, outcome: Outcome, now: float) -> list[Send]:
+    def still_open(self, outcome: messages.Outcome, now: float) -> list[Send]:
         if not outcome.lost:
             return self.await_()
         if not self.can_repeat():
@@ -697,7 +675,7 @@ class PutBatch(BatchOperation):
             return self.give_up(NeverStored(text), now)
         return self.place(now)
 
-    def settled(self, outcome: Outcome) -> None:
+    def settled(self, outcome: messages.Outcome) -> None:
         reserved = self._reserved
         # `copies` is 0 if the Reserve was repeated after the commit. The skipped pages are unknown then.
         skip = reserved.skip if reserved is not None and reserved.copies else []
@@ -711,7 +689,7 @@ class PutBatch(BatchOperation):
 class _CatalogWrite(BatchOperation):
     """A write that needs no upload: one request to the balancer, which is repeated until it is decided."""
 
-    def request(self, deadline_s: float) -> Remove | Revise:
+    def request(self, deadline_s: float) -> messages.Remove | messages.Revise:
         raise NotImplementedError
 
     def place(self, now: float) -> list[Send]:
@@ -744,11 +722,11 @@ class RemovePages(_CatalogWrite):
     def names(self) -> Collection[str]:
         return self._names
 
-    def request(self, deadline_s: float) -> Remove:
-        pages = [RemovePage(name, condition) for name, condition in self._names.items()]
-        return Remove(self._batch, self._epoch, pages, deadline_s, self._decision, self._with_config)
+    def request(self, deadline_s: float) -> messages.Remove:
+        pages = [messages.RemovePage(name, condition) for name, condition in self._names.items()]
+        return messages.Remove(self._batch, self._epoch, pages, deadline_s, self._decision, self._with_config)
 
-    def settled(self, outcome: Outcome) -> None:
+    def settled(self, outcome: messages.Outcome) -> None:
         self.finish(len(self._names) - len(outcome.names))
 
 
@@ -756,7 +734,7 @@ class RevisePages(_CatalogWrite):
     """Changes the versions of pages atomically. The result is the version of any delete markers added."""
 
     def __init__(
-        self, directory: Directory, deadline: float, new_id: Callable[[], bytes], steps: list[Step],
+        self, directory: Directory, deadline: float, new_id: Callable[[], bytes], steps: list[messages.Step],
         bypass_governance: bool = False,
     ) -> None:  # fmt: skip
         super().__init__(directory, deadline, new_id)
@@ -767,12 +745,12 @@ class RevisePages(_CatalogWrite):
     def names(self) -> Collection[str]:
         return [step.name for step in self._steps]
 
-    def request(self, deadline_s: float) -> Revise:
-        return Revise(
+    def request(self, deadline_s: float) -> messages.Revise:
+        return messages.Revise(
             self._batch, self._epoch, self._steps, deadline_s, self._decision, self._bypass_governance
         )
 
-    def settled(self, outcome: Outcome) -> None:
+    def settled(self, outcome: messages.Outcome) -> None:
         self.finish(outcome.version)
 
 

@@ -35,7 +35,7 @@ from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.proxies import host_ids
 from dws.tenancy.records import DOMAINS, AccessKey, Bucket, Domain, SitePassword
-from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE
+from dws.tenancy.records.backups import SCHEDULE_PAGE
 from dws.tenancy.records.domains import split_domain
 from dws.tenancy.records.marks import mark_in
 

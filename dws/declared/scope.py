@@ -6,14 +6,12 @@ before the plan, because even an empty plan would tell the key about another dom
 
 from collections.abc import Collection, Iterator
 
-from dws.access.policy import decide
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import Action, FrontEnd, Principal, decide
 from dws.declared.file import File
 from dws.declared.plan import Change
 from dws.declared.tables import blaming
 from dws.errors import NotAllowed
-from dws.routing.admission import parse_login
-from dws.routing.rules import split_upstream
+from dws.routing.rules import parse_login, split_upstream
 from dws.sdk.calls import ClientCalls
 from dws.sdk.publication import files_published_by
 from dws.tenancy.config import ClusterConfig

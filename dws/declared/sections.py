@@ -15,15 +15,14 @@ from dws.access.public_access import PublicAccess
 from dws.declared.tables import BadValue, Table, blaming, keys_of, seconds_in, shown, table_of
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import RECEIVER_PAGES
-from dws.routing.domains import checked_domain
+from dws.routing.validation import checked_domain
 from dws.sdk.config_calls import domain_prefix
 from dws.settings.moments import parse_daily_time
 from dws.tenancy import bucket_history, passwords, proxies, validation
 from dws.tenancy.bucket_history import HistoryChange, prefix_problem
 from dws.tenancy.config import ClusterConfig, passwords_in_force
-from dws.tenancy.preview_hosts import check_preview_domain
-from dws.tenancy.proxies import PLACEHOLDERS
-from dws.tenancy.proxy_domains import host_and_path, resolved_prefix
+from dws.tenancy.previews import check_preview_domain
+from dws.tenancy.proxies import PLACEHOLDERS, host_and_path, resolved_prefix
 from dws.tenancy.records import (
     BY_ADMIN,
     FOREVER,
@@ -40,11 +39,11 @@ from dws.tenancy.records import (
     check_bucket_size,
     page_of,
 )
+from dws.tenancy.records.access_keys import Right
 from dws.tenancy.records.alerts import Receiver
-from dws.tenancy.records.backup_schedule import DEFAULT_SCHEDULE, BackupSchedule
+from dws.tenancy.records.backups import DEFAULT_SCHEDULE, BackupSchedule
 from dws.tenancy.records.proxies import HIDDEN
 from dws.tenancy.records.registry import removal_time
-from dws.tenancy.records.restrictions import Right
 
 _R = TypeVar("_R", bound=Struct)
 _Texts = tuple[str, ...]

@@ -1,4 +1,4 @@
-"""Stores the blobs of a site's releases (files named by their digest), and finds missing and unused ones.
+"""Stores and downloads the blobs of releases (files named by digest), and finds missing and unused ones.
 
 A blob counts as present only if its content matches the digest in its name. The cost of checking a release
 depends on how much it differs from the active release, not on the size of the site.
@@ -20,15 +20,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from blake3 import blake3
+from msgspec import Struct
 
 from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules
 from dws.deploy.hashed_assets import is_hashed_asset, overrides_lifetime
-from dws.errors import BadRequest, IntegrityError, NotFound, OverBound, SourceChanged
+from dws.errors import BadRequest, ConfigError, IntegrityError, NotFound, OverBound, SourceChanged
 from dws.primitives.grouping import grouped
 from dws.protocol import releases
-from dws.protocol.limits import LOCATE_MAX_NAMES
+from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, PageStat, Span
-from dws.protocol.names import check_path
+from dws.protocol.names import FILES, check_path
 from dws.protocol.releases import (
     File,
     Release,
@@ -344,3 +345,50 @@ def _read_from_cluster(
                 with suppress(NotFound):  # the caller reports an omitted blob as missing
                     pages[name] = client.get(name)
         yield from ((names[name], data) for name, data in pages.items())
+
+
+#: The number of small files that are fetched with one request.
+_FILES_AT_ONCE: Final = 64
+
+
+class ReleaseFile(Struct, frozen=True):
+    """A file of a release.
+
+    Attributes:
+        path: Its path within the site, such as `/index.html`.
+        digest: The BLAKE3 hash of its content.
+        page: The name of the page that stores its content, for `Client.get` and `Client.open`.
+    """
+
+    path: str
+    size: int
+    digest: bytes
+    page: str
+
+
+async def list_files(client: ClientCalls, site: str, release: Release) -> list[ReleaseFile]:
+    """Return the files of a release, sorted by path."""
+    if not release.manifest:
+        pages = pages_of(client, f"{site}/", FILES).records()
+        return [ReleaseFile(it.name.removeprefix(site), it.size, it.digest, it.name) async for it in pages]
+    files = sorted((await ReleaseBlobs(client, site).files(release.manifest)).items())
+    return [ReleaseFile(path, it.size, it.digest, blob_name(site, it.digest)) for path, it in files]
+
+
+async def download_files(client: ClientCalls, files: list[ReleaseFile], directory: Path) -> None:
+    """Write files below a directory that is empty or does not exist yet. This blocks on the disk."""
+    if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+        raise ConfigError(f"cannot download a release to {directory}: it is not an empty directory")
+    for file in files:
+        # Any client that may write can store a file list, so a path could lead out of the directory.
+        check_path("/-", file.path)  # Any site will do, but the root has stricter rules.
+    for folder in {(directory / file.path[1:]).parent for file in files}:
+        folder.mkdir(parents=True, exist_ok=True)
+    small = [file for file in files if file.size <= CHUNK_BYTES]
+    for some in grouped(small, _FILES_AT_ONCE):
+        pages = await client.get_many([file.page for file in some])
+        for file in some:
+            (directory / file.path[1:]).write_bytes(pages[file.page])
+    for file in files:
+        if file.size > CHUNK_BYTES:
+            await client.download(file.page, directory / file.path[1:])

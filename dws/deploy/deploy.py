@@ -24,8 +24,8 @@ from dws.access.password_lines import may_set_passwords, restricts_access
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.client.batching.spreading import SplitBudget
 from dws.client.results import Progress
+from dws.deploy.blobs import ReleaseFile
 from dws.deploy.project import read_rules
-from dws.deploy.release_files import ReleaseFile
 from dws.deploy.review import file_hazards, head_bytes
 from dws.deploy.rule_files import RULE_PATHS, RuleChanges, check_text, rule_changes, with_old_section
 from dws.deploy.store import (
@@ -68,8 +68,7 @@ from dws.protocol.releases import File, SiteState, blob_name, check_count, pack_
 from dws.protocol.urls import SUFFIXES, is_rules_file
 from dws.sdk.calls import IsWanted, upload_batches
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import PlannedFile, digest_of, hidden_among
-from dws.sdk.inputs.hidden_files import HiddenFiles
+from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile, digest_of, hidden_among
 from dws.sdk.transport.dispatcher import Result
 from dws.sdk.transport.thread_runner import complete
 

@@ -16,8 +16,7 @@ from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.errors import BadRequest, DwsError
 from dws.primitives.plurals import names_text
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
-from dws.sdk.inputs.hidden_files import HiddenFiles
+from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile, scan_tree
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 _Tell = Callable[[str], None]

@@ -29,7 +29,7 @@ from dws.protocol.names import folders_above
 from dws.protocol.releases import File, Release, SiteState, blob_name, pack_manifest
 from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.name_order import unusual_first
-from dws.sdk.secret_search import StoredFile, secret_hazards_among
+from dws.sdk.publication import StoredFile, secret_hazards_among
 
 #: Every gateway reads the site's release list, so the lists of paths in it must stay short.
 _RECORD_MAX_CHARS: Final = 500

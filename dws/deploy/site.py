@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.client.results import Progress
+from dws.deploy.blobs import ReleaseFile, download_files, list_files
 from dws.deploy.deploy import (
     CLEANUP_FAILED,
     ClientLink,
@@ -29,10 +30,14 @@ from dws.deploy.deploy import (
     rehearse,
     take,
 )
-from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains, review_domains
-from dws.deploy.preview_links import at_gateway
+from dws.deploy.domains import (
+    at_gateway,
+    check_no_private_pages,
+    is_site_public,
+    prepare_domains,
+    review_domains,
+)
 from dws.deploy.project import local_site
-from dws.deploy.release_files import ReleaseFile, download_files, list_files
 from dws.deploy.review import Changes, Review, open_folders, without_protected
 from dws.deploy.store import (
     BY_MAX_CHARS,

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
-from dws.deploy.preview_links import preview_links
+from dws.deploy.domains import preview_links
 from dws.deploy.review import (
     Changes,
     Review,
@@ -77,7 +77,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.history import folder_of
-from dws.tenancy.preview_hosts import host_of_preview
+from dws.tenancy.previews import host_of_preview
 from dws.tenancy.records import ROOT, Domain, bucket_page
 from dws.tenancy.redirects import redirecting_to, redirects_of
 
@@ -108,7 +108,7 @@ class DeployClaim:
     """The claim of one site. A `secret` identifies a deploy.
 
     The claim is an empty page that the running deploy renews. Each new file gets the claim's modification
-    time, by which the balancer recognizes it. See dws/balancer/history/deploy_claims.py for its part.
+    time, by which the balancer recognizes it. See dws/balancer/history/planner.py for its part.
     """
 
     def __init__(self, client: AllCalls, site: str) -> None:

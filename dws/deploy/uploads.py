@@ -11,8 +11,7 @@ from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
 from dws.primitives.plurals import names_text
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import PlannedFile
-from dws.sdk.inputs.hidden_files import HiddenFiles
+from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 

@@ -10,26 +10,23 @@ from itertools import islice
 from typing import Final
 
 from dws.access.basic_auth import password_files_for, states_above
-from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import Comparison, PasswordFiles, is_unprotected
-from dws.access.exposure import Guards, is_password_file
+from dws.access.exposure import BlockingChange, Guards, is_password_file
 from dws.access.password_settings import setting_for
-from dws.access.replaced_pages import is_among, is_public, public_prefixes, was_public
 from dws.access.secret_files import is_opaque
 from dws.access.site_rules import FILE_MAX_BYTES, Rewrite, Rules
-from dws.access.visibility import visibility
+from dws.access.visibility import is_among, is_public, public_prefixes, visibility, was_public
 from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import IntegrityError, NotFound, OverBound, Refused, Unavailable
 from dws.hazards import Hazard
 from dws.primitives.plurals import counted
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Record
-from dws.protocol.names import site_of
-from dws.protocol.namespace import FILES
+from dws.protocol.names import FILES, site_of
 from dws.protocol.releases import FRONT_PAGES, Release, SiteState, read_state, state_name
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
-from dws.sdk.secret_search import FILES_MAX, StoredFile, secret_hazards_among
+from dws.sdk.publication import FILES_MAX, StoredFile, secret_hazards_among
 from dws.tenancy.config import ClusterConfig, is_in_site
 
 #: The errors of a version that is damaged, or too large to compare.

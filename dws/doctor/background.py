@@ -10,9 +10,9 @@ from weakref import WeakSet
 
 from dws.auth.keys import ClientKey, admin_key
 from dws.doctor.diagnosis import QUICK, Checks, TimeLimits
-from dws.doctor.host_survey import observe_hosts
 from dws.doctor.reports import DoctorReport, Report
 from dws.doctor.rules.findings import Diagnosis
+from dws.doctor.surveys import observe_hosts
 from dws.errors import TimedOut, TryAgain
 from dws.host.directory import HostDirectory, directory_of_keys
 from dws.host.overview.listing import HostListing, listing_of

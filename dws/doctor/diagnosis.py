@@ -19,9 +19,6 @@ from urllib.parse import urlsplit
 from dws.auth.key_mismatch import refusal
 from dws.doctor.alerts.control import list_receivers
 from dws.doctor.alerts.receivers import receiver_findings
-from dws.doctor.backup_survey import survey_backups
-from dws.doctor.bulk_survey import survey_bulk_changes
-from dws.doctor.host_survey import Connection, HostSurvey, survey_hosts
 from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.cluster import examine, is_steady
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
@@ -34,6 +31,7 @@ from dws.doctor.rules.tenancy import (
     refused_visitor_findings,
 )
 from dws.doctor.site_checks import check_cluster, cluster_sites
+from dws.doctor.surveys import Connection, HostSurvey, survey_backups, survey_bulk_changes, survey_hosts
 from dws.doctor.tenancy_survey import (
     CHECK_MAX_S,
     check_releases,

@@ -12,8 +12,7 @@ from dws.deploy.rule_files import check_text
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import Sites, rule_file_findings
 from dws.errors import DwsError, NotFound
-from dws.protocol.names import CONFIG_PREFIX
-from dws.protocol.namespace import FILES
+from dws.protocol.names import CONFIG_PREFIX, FILES
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.tenancy.config import ClusterConfig, is_in_site

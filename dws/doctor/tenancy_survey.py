@@ -19,8 +19,16 @@ from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, script
 from dws.doctor.rules.space import history_finding, is_filled_by_history
 from dws.errors import DwsError, TimedOut
 from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
-from dws.protocol.names import IGNORED_ACLS, RESERVATIONS_PREFIX, folders_above, is_below, reserved_app_prefix
-from dws.protocol.namespace import FILES, OBJECTS, RELEASES
+from dws.protocol.names import (
+    FILES,
+    IGNORED_ACLS,
+    OBJECTS,
+    RELEASES,
+    RESERVATIONS_PREFIX,
+    folders_above,
+    is_below,
+    reserved_app_prefix,
+)
 from dws.protocol.releases import state_name
 from dws.protocol.urls import INDEX, NETLIFY_TOML
 from dws.sdk.client import Client, calls_of

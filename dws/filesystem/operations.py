@@ -26,8 +26,8 @@ from dws.apps.cluster import shared_client
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import usual_stage
 from dws.bulk.executor import execute
+from dws.bulk.moves.plan import plan_renames
 from dws.bulk.moves.rules import Move
-from dws.bulk.moves.survey import plan_renames
 from dws.bulk.record import BulkChange
 from dws.bulk.removal.pages import PageRemoval
 from dws.bulk.review import FileChange
@@ -46,16 +46,17 @@ from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
 from dws.hazards import Consent
 from dws.protocol.addresses import FILE, is_http_url, split_list
 from dws.protocol.messages import ABSENT, Record, Span
-from dws.protocol.names import folders_above, name_error
-from dws.protocol.namespace import (
+from dws.protocol.names import (
     FILES,
     OBJECTS,
     Kind,
     Kinds,
     check_changeable,
     folder_marker,
+    folders_above,
     kind_of,
     kinds_below,
+    name_error,
 )
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, calls_of

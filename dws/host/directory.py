@@ -1,5 +1,10 @@
-"""The files in a host's data directory."""
+"""The files in a host's data directory.
 
+One of them says from which backup the host was recovered. Until that recovery has finished, the host runs no
+front end, creates no root key or buckets, and admits no other host.
+"""
+
+import shlex
 from pathlib import Path
 from typing import TypeVar
 
@@ -129,3 +134,33 @@ def load_saved_settings(file: Path) -> dict[str, str] | None:
 def save_document(file: Path, document: Struct, *, keep_spare: bool = False) -> None:
     text = msgspec.json.format(msgspec.json.encode(document))
     SourceFile(file).write(text + b"\n", keep_spare=keep_spare)
+
+
+class RecoveryRecord(Struct, frozen=True, kw_only=True):
+    """A recovery. `at` and `as_of` are the options that chose `backup`. It holds no secret."""
+
+    target: str
+    backup: str
+    at: str = ""
+    as_of: float | None = None
+    is_finished: bool = False
+
+
+def recovery_of(directory: HostDirectory) -> RecoveryRecord | None:
+    return load_document(directory.recovery_file, RecoveryRecord)
+
+
+def unfinished_recovery(directory: HostDirectory) -> str:
+    """Return a message if the host's recovery has not finished, and otherwise ""."""
+    record = recovery_of(directory)
+    if record is None or record.is_finished:
+        return ""
+    return (
+        f"the recovery of backup {record.backup} has not finished; if it is no longer running, repeat the"
+        f" command with --from-backup {shlex.quote(record.target)}"
+    )
+
+
+def refuse_unfinished_recovery(directory: HostDirectory) -> None:
+    if message := unfinished_recovery(directory):
+        raise Refused(message)

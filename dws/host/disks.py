@@ -24,13 +24,13 @@ from dws.protocol.addresses import PORT_MAX
 from dws.protocol.capacity import is_emptied
 from dws.protocol.messages import ServerStatus
 from dws.runtime.files.checked_files import SourceFile, exists
-from dws.runtime.files.mounts import refuse_unmounted
 from dws.runtime.files.store_directory import (
     ASIDE_NAME,
     SEGMENTS_NAME,
     STORE_NAME,
     if_space,
     make_directory,
+    refuse_unmounted,
     wrong_format,
 )
 from dws.stores.repairs import REPAIRS_NAME

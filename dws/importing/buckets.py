@@ -8,13 +8,12 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, IntegrityError, NotFound, Refused
-from dws.importing import settings_merge as merge
+from dws.importing import source_settings as merge
 from dws.importing.key_plan import AppliedRule, with_rules
 from dws.importing.ledger import is_imported
 from dws.importing.omissions import Omission, OnOmission
-from dws.importing.settings_merge import Part
 from dws.importing.source import SourceBucket
-from dws.importing.source_settings import read_settings
+from dws.importing.source_settings import Part, read_settings
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, Record, Versions, View
 from dws.sdk.audited import RecordWrite, write_records

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dws.access.policy import has_ended
-from dws.access.principal import FrontEnd, Principal
+from dws.access.policy import FrontEnd, Principal, has_ended
 from dws.errors import BadName, BadRequest, Conflict
 from dws.importing.iam_export import Account, Export, Rights, literal_start, scope_of
 from dws.importing.omissions import Omission, OnOmission
@@ -27,7 +26,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import hash_password
 from dws.tenancy.records import DOCUMENT, KEYS, UNKNOWN_SERVER, AccessKey, extra_of, page_of, setting_of
-from dws.tenancy.records.restrictions import BASIC_RIGHTS, Restriction, Right
+from dws.tenancy.records.access_keys import BASIC_RIGHTS, Restriction, Right
 from dws.tenancy.validation import check_credentials, checked_prefixes, is_bucket
 
 #: The rest of a record is for the encrypted secret and its fingerprint.

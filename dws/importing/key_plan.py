@@ -26,7 +26,7 @@ from dws.importing.ledger import NOTHING, Ledger, Notes, hash_of, stamp_of
 from dws.importing.source_documents import NULL_VERSION, SourceVersion
 from dws.protocol.extras import TAGS, with_tags
 from dws.protocol.messages import ABSENT, ObjectLock, PageVersion, Revision
-from dws.tenancy.lifecycle import Candidate, covers, current_due_at, noncurrent_due_at
+from dws.tenancy.history import Candidate, covers, current_due_at, noncurrent_due_at
 from dws.tenancy.records import LifecycleRule
 from dws.web.s3.wire.metadata import etag_of
 

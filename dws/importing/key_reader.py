@@ -43,12 +43,11 @@ from dws.protocol.messages import ObjectLock, PageVersion, Record, Versions, Vie
 from dws.protocol.names import page_key
 from dws.sdk.client import Client, calls_of
 from dws.sdk.paging import versions_of
-from dws.tenancy.lifecycle import covers_name
+from dws.tenancy.history import covers_name
 from dws.tenancy.records import Bucket
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import Metadata, sent_metadata
-from dws.web.s3.wire.names import key_of, name_of, unchecked_name
-from dws.web.s3.wire.tags import encoded
+from dws.web.s3.wire.metadata import Metadata, encoded, sent_metadata
+from dws.web.s3.wire.targets import key_of, name_of, unchecked_name
 from dws.web.server.request_fields import HeaderFields
 
 _GROUP_KEYS: Final = 200

@@ -29,7 +29,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.extras import with_former_id
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import ABSENT, Action, Step
-from dws.protocol.s3.checksums import ETAG
+from dws.protocol.s3 import ETAG
 from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.records import SUSPENDED
 from dws.web.s3.wire.metadata import Metadata

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.readers import Reach
-from dws.access.replaced_pages import is_public
+from dws.access.visibility import is_public
 from dws.backup.hiding import hide, reveal
 from dws.bulk.executor import Plan, execute
 from dws.bulk.record import BulkChange

@@ -18,7 +18,7 @@ import zmq
 from dws import __version__
 from dws.auth.keyring import keyring_of
 from dws.balancer.balancer import Balancer
-from dws.balancer.core.effects import EndRun
+from dws.balancer.core.events import EndRun
 from dws.balancer.ha.election import LeaderElection
 from dws.balancer.ha.log import LEADER, FollowerStatus, decode_leader, status_key
 from dws.balancer.ha.standby import Standby

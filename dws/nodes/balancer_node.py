@@ -18,25 +18,7 @@ from msgspec import Struct
 from dws.auth.keyring import ALL, NODES
 from dws.auth.socket_security import SocketSecurity
 from dws.balancer.balancer import Balancer
-from dws.balancer.core.effects import (
-    Ask,
-    CheckCatalog,
-    Connect,
-    Disconnect,
-    HurryCheck,
-    Persist,
-    Push,
-    Rebuilt,
-)
-from dws.balancer.core.events import (
-    CatalogChecked,
-    ClientAsked,
-    LinkDown,
-    LinkUp,
-    ServerAsked,
-    Tick,
-    Unanswered,
-)
+from dws.balancer.core import events
 from dws.balancer.ha.standby import Standby
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.balancer.retired import Retired
@@ -76,7 +58,7 @@ from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import is_readable, make_context, make_socket
 
 if TYPE_CHECKING:
-    from dws.nodes.backup_launcher import BackupLauncher
+    from dws.nodes.launchers import BackupLauncher
     from dws.nodes.recording import RecordSettings
     from dws.recording.recorder import Recorder
     from dws.runtime.processes import RestartableChild
@@ -137,7 +119,7 @@ class _Link(NamedTuple):
     push: "zmq.Socket[bytes]"
     dialer: endpoints.Dialer
     monitor: RekeyingMonitor
-    connect: Connect
+    connect: events.Connect
 
 
 class BalancerNode:
@@ -169,7 +151,7 @@ class BalancerNode:
         began = time.monotonic() if locked_at is None else locked_at
         self.front = RequestRouter(machine, repliers, random.getrandbits(62) + 1, began)
         self._set_machine(machine, recorder)
-        self.rebuilt: Rebuilt | None = None
+        self.rebuilt: events.Rebuilt | None = None
         self.is_interrupted = False
         self.on_tick: Callable[[float], None] = lambda now: None
         self._settings = settings
@@ -241,17 +223,17 @@ class BalancerNode:
             self.front.must_wait = working.gate.may_delay
         self._reactor.add(clients, self._services[CLIENTS].drain, config.round_clients, is_told=True)
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
-            ClientAsked: self._offer,
-            ServerAsked: self._offer,
+            events.ClientAsked: self._offer,
+            events.ServerAsked: self._offer,
             SendReply: self._do_reply,
             Forward: self._do_pass_on,
             Answer: self._do_answer,
-            Push: self._do_push,
-            Ask: self._do_ask,
-            Persist: lambda effect: self._log.submit(effect.decision),
-            Connect: self._do_connect,
-            Disconnect: lambda effect: self._unlink(effect.server),
-            Rebuilt: self._do_rebuilt,
+            events.Push: self._do_push,
+            events.Ask: self._do_ask,
+            events.Persist: lambda effect: self._log.submit(effect.decision),
+            events.Connect: self._do_connect,
+            events.Disconnect: lambda effect: self._unlink(effect.server),
+            events.Rebuilt: self._do_rebuilt,
             Log: lambda effect: _log.log(logging.getLevelName(effect.level.upper()), effect.text),
         }
 
@@ -295,8 +277,8 @@ class BalancerNode:
         self._scrubber = CatalogScrubber(store.path, schedule, upkeep)
         if upkeep is not None:
             self.counters["archive"] = LiveCounters(upkeep.counters)
-        self._perform_by[CheckCatalog] = lambda _: schedule.request()
-        self._perform_by[HurryCheck] = lambda _: schedule.hurry()
+        self._perform_by[events.CheckCatalog] = lambda _: schedule.request()
+        self._perform_by[events.HurryCheck] = lambda _: schedule.hurry()
 
     def direct(self, directives: Directives) -> None:
         """Apply what the directives say about the other hosts."""
@@ -406,19 +388,19 @@ class BalancerNode:
         elif isinstance(sender, CatalogSharing):
             sender.on_reply(body, time.monotonic())
         elif sender is self.machine:
-            self._offer(Unanswered(tag) if body is None else self.front.answered(tag, body))
+            self._offer(events.Unanswered(tag) if body is None else self.front.answered(tag, body))
 
     def _drain_monitor(self, number: int) -> None:
         link = self._links.get(number)
         for came_up in link.monitor.drain() if link else []:
-            self.handle(LinkUp(number) if came_up else LinkDown(number))
+            self.handle(events.LinkUp(number) if came_up else events.LinkDown(number))
         if link is not None and link is self._links.get(number) and link.monitor.rekey():
             self._do_connect(link.connect)
 
-    def _offer(self, event: Message | Unanswered) -> None:
+    def _offer(self, event: Message | events.Unanswered) -> None:
         """Handle a message now, or once the catalog is ready for it."""
         working = self._working
-        step = event if working is None or isinstance(event, Unanswered) else working.gate.admit(event)
+        step = event if working is None or isinstance(event, events.Unanswered) else working.gate.admit(event)
         if isinstance(step, Answer):
             self._do_answer(step)
         elif step is not None:
@@ -445,9 +427,9 @@ class BalancerNode:
             self._reactor.used(self._beats)
             for step in self.front.poll(now):
                 self._perform_by[type(step)](step)
-            self.handle(Tick(time.time(), self.front.may_be_deposed()))
+            self.handle(events.Tick(time.time(), self.front.may_be_deposed()))
             if self._scrubber is not None and self._scrubber.poll(now):
-                self.handle(CatalogChecked())
+                self.handle(events.CatalogChecked())
             self._keeper.poll(now)
             for link in self._links.values():
                 link.dialer.follow()
@@ -467,7 +449,7 @@ class BalancerNode:
         if not isinstance(self.machine, Balancer):
             return
         if self._backups is None and BACKUP_KEY_PAGE in self.machine.catalog.current:
-            from dws.nodes.backup_launcher import BackupLauncher
+            from dws.nodes.launchers import BackupLauncher
 
             own, endpoint = self._settings, self._local_endpoint
             self._backups = BackupLauncher(own.name, endpoint, own.data, own.keys, self._security.keyring)
@@ -480,7 +462,7 @@ class BalancerNode:
             return
         if any(page and page.packed_extra for page in map(self.machine.catalog.current.get, RECEIVER_PAGES)):
             if self._watcher is None:
-                from dws.nodes.watcher_launcher import WatcherSettings, watcher_process
+                from dws.nodes.launchers import WatcherSettings, watcher_process
 
                 settings = WatcherSettings(self.cluster, own.name, self._local_endpoint, own.keys)
                 self._watcher = watcher_process(settings)
@@ -515,7 +497,7 @@ class BalancerNode:
         leader = with_offset(effect.passed.leader, SERVERS_OFFSET)
         self._calls.call(leader, effect.body, (self.front, effect), time.monotonic() + effect.passed.within_s)
 
-    def _do_push(self, effect: Push) -> None:
+    def _do_push(self, effect: events.Push) -> None:
         link = self._links.get(effect.server)
         try:
             if link is not None:
@@ -524,7 +506,7 @@ class BalancerNode:
             # The send queue is full. The job is reissued when it times out.
             self.machine.counters["jobs not pushed"] += 1
 
-    def _do_ask(self, effect: Ask) -> None:
+    def _do_ask(self, effect: events.Ask) -> None:
         link = self._links.get(effect.server)
         tag, deadline = (self.machine, effect.tag), time.monotonic() + effect.timeout_s
         if link is None:
@@ -533,11 +515,11 @@ class BalancerNode:
             return
         self._calls.call(link.connect.pages_endpoint, encode(effect.message), tag, deadline)
 
-    def _do_rebuilt(self, effect: Rebuilt) -> None:
+    def _do_rebuilt(self, effect: events.Rebuilt) -> None:
         self.rebuilt = effect
         self._reactor.stop()
 
-    def _do_connect(self, effect: Connect) -> None:
+    def _do_connect(self, effect: events.Connect) -> None:
         self._unlink(effect.server)
         try:
             self._link(effect)
@@ -546,7 +528,7 @@ class BalancerNode:
             self.machine.counters["servers not connected"] += 1
             _log.error("cannot connect to server %d: %s", effect.server, error)
 
-    def _link(self, effect: Connect) -> None:
+    def _link(self, effect: events.Connect) -> None:
         self._calls.link(effect.pages_endpoint)
         push = make_socket(
             self._context, zmq.PUSH, frame_max_bytes=FRAME_MAX_BYTES, secure=self._security.connecting

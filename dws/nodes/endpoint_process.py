@@ -14,9 +14,15 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announced_endpoint
-from dws.runtime.processes import AUTO_CACHE_BYTES, AccessLogSettings, Backoff, ChildProcess, RestartableChild
+from dws.runtime.processes import (
+    AUTO_CACHE_BYTES,
+    AccessLogSettings,
+    Backoff,
+    ChildProcess,
+    RestartableChild,
+    child_command,
+)
 
 _log = logging.getLogger("dws.http.endpoint")
 

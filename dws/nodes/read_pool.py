@@ -22,9 +22,9 @@ from dws.errors import OverBound
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import FETCH_MAX_BYTES, KIB, MANIFEST_REPLY_RECORDS, MIB
 from dws.protocol.messages import Digests, Fetch, Manifest, Read
-from dws.stores.disk.cold_slices import ColdSlices, load
+from dws.stores.disk.page_cache import ColdSlices, load
 from dws.stores.pages.disk_reads import read_from_disks
-from dws.stores.pages.page_layout import FileSlice
+from dws.stores.pages.page_files import FileSlice
 from dws.stores.pages.page_reader import PageReader
 from dws.webserver.webserver import range_of
 

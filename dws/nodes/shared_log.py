@@ -17,8 +17,15 @@ from typing import Any, Final
 import zmq
 from msgspec import Struct
 
-from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
-from dws.balancer.core.events import DecisionsApplied, Persisted
+from dws.balancer.core.events import (
+    ApplyEntries,
+    Compact,
+    DecisionsApplied,
+    EndRun,
+    Lead,
+    Persisted,
+    Transact,
+)
 from dws.balancer.ha.election import FOLLOWING, LANES, LOG_LANE, LeaderElection
 from dws.balancer.ha.operator_notices import NO_MAJORITY, OperatorNotices
 from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore

@@ -59,30 +59,28 @@ from dws.stores.pages.lifecycle import StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import INDEX_DAMAGE
 from dws.stores.pages.rebuild import take_back
-from dws.webserver.effects import (
+from dws.webserver.events import (
     WRITE_BATCH_BYTES,
     AnswerData,
     AskPeer,
-    Inspect,
-    Load,
-    Publish,
-    Report,
-    Write,
-    write_classes,
-)
-from dws.webserver.events import (
     Doubted,
     Event,
     HttpUp,
+    Inspect,
     Inspected,
     JobCame,
+    Load,
     Loaded,
     PeerAsked,
     ProcessMetrics,
+    Publish,
+    Report,
     Tick,
+    Write,
     Written,
     answered,
     unanswered,
+    write_classes,
 )
 from dws.webserver.integrity import Inspection, JobsRead
 from dws.webserver.load_stats import SavedTraffic, TrafficHistory

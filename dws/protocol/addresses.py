@@ -1,4 +1,4 @@
-"""Validation and parsing of endpoints and host names. Nothing here resolves names or opens sockets.
+"""Validation and parsing of endpoints, host names and public URLs. Nothing here resolves or connects.
 
 Every endpoint is validated here, whether it comes from a flag, a file, `dws.connect` or another node. libzmq
 accepts too much and fails silently when it connects later, and other libraries each raise a different
@@ -6,9 +6,10 @@ exception for an invalid port.
 """
 
 import re
+from collections.abc import Sequence
 from functools import lru_cache
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from patterns import address
@@ -200,3 +201,49 @@ def split_netloc(netloc: str) -> tuple[str, str]:
     if not host.endswith("]"):  # there is no port
         host, port = netloc, ""
     return host.strip("[]"), port
+
+
+#: The `hostname` of a cluster that has no name in DNS.
+LOCALHOST: Final = "localhost"
+
+
+class PublicNames(NamedTuple):
+    """The normalized host names of each front end. The first name of each is the one to show."""
+
+    gateway: str
+    s3: tuple[str, ...]
+    console: tuple[str, ...]
+
+    @property
+    def all(self) -> tuple[str, ...]:
+        return (self.gateway, *self.s3, *self.console)
+
+    @property
+    def in_dns(self) -> tuple[str, ...]:
+        """The names that need a DNS record, and that can get a certificate."""
+        return tuple(name for name in self.all if not is_local_name(name))
+
+    def urls(self, port: int, is_https: bool) -> dict[str, str]:
+        """Return the URLs, without a trailing slash, under the keys `gateway`, `s3` and `console`."""
+        scheme = "https" if is_https else "http"
+        shown = {"gateway": self.gateway, "s3": self.s3[0], "console": self.console[0]}
+        return {role: origin_of(scheme, f"{name}:{port}") for role, name in shown.items()}
+
+
+def public_names(
+    hostname: str, s3_hosts: Sequence[str] = (), console_hosts: Sequence[str] = ()
+) -> PublicNames:
+    """Return the names for `--hostname`. Names that are given replace s3.HOSTNAME and console.HOSTNAME."""
+    return PublicNames(
+        hostname, tuple(s3_hosts) or (f"s3.{hostname}",), tuple(console_hosts) or (f"console.{hostname}",)
+    )
+
+
+def is_reserved_host(host: str, reserved: Sequence[str]) -> bool:
+    """Return True if a domain's name is in `reserved`, where `*.NAME` covers any depth below NAME."""
+    return any(host.endswith(name[1:]) if name.startswith("*.") else host == name for name in reserved)
+
+
+def is_local_name(name: str) -> bool:
+    """Return True for localhost and its subdomains, which browsers resolve without DNS (RFC 6761)."""
+    return name.rpartition(".")[2] == LOCALHOST

@@ -14,49 +14,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dws.errors import DwsError, from_code
+from dws.protocol import limits
 from dws.protocol.extras import former_id_in, user_metadata
-from dws.protocol.limits import (
-    APPS_MAX,
-    ASSEMBLE_MAX_PARTS,
-    BALANCERS_MAX,
-    BATCH_MAX_PAGES,
-    CHOICES_MAX,
-    CONTENT_TYPE_MAX,
-    EPOCH_BITS,
-    EXTRA_MAX_BYTES,
-    FAILURES_MAX,
-    FETCH_MAX_PAGES,
-    FRONT_ENDS_MAX,
-    HELD_MAX_FOLDERS,
-    HELD_MAX_NAMES,
-    HOT_MAX,
-    KEEP_MAX_S,
-    LIST_MAX_ENTRIES,
-    LOCATE_MAX_NAMES,
-    MANIFEST_BUCKETS,
-    MANIFEST_MAX_RECORDS,
-    NAME_MAX_BYTES,
-    OUTCOME_JOBS_MAX,
-    PAGE_MAX_BYTES,
-    PAIRS_MAX,
-    PERIODS_MAX,
-    PLACE_MAX,
-    PRIVATE_MAX,
-    PROXIES_MAX,
-    RECEIPTS_MAX,
-    REFUSED_MAX,
-    RESERVED_HOSTS_MAX,
-    RESPONSE_BOUNDS_S,
-    SERVERS_MAX,
-    SPOOL_NUMBER_MIN,
-    TEXT_MAX,
-    TIME_MAX,
-    UPLOADS_MAX,
-    UPSTREAMS_MAX,
-    VERIFY_MAX_RECORDS,
-    VERSION_ID_MAX,
-    VISITS_MAX_PAGES,
-)
+from dws.protocol.limits import BALANCERS_MAX, KEEP_MAX_S, NAME_MAX_BYTES, TEXT_MAX
 from patterns import heartbeat
 
 # -- server states, as shown by stat, why and status ------------------------------------
@@ -84,7 +44,7 @@ AWAY: Final = "away"
 # msgpack itself limits integers to 64 bits.
 U64 = Annotated[int, Meta(ge=0)]
 Version = U64
-Epoch = Annotated[int, Meta(ge=0, lt=1 << EPOCH_BITS)]
+Epoch = Annotated[int, Meta(ge=0, lt=1 << limits.EPOCH_BITS)]
 # This limit counts code points. The limit in bytes is checked wherever a name enters the catalog.
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_MAX_BYTES)]
 # The name of a page to be written. Any string is decoded, so that the receiver can explain the error.
@@ -94,34 +54,34 @@ Id = Annotated[bytes, Meta(min_length=16, max_length=16)]
 OptionalId = Annotated[bytes, Meta(max_length=16)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 OptionalDigest = Annotated[bytes, Meta(max_length=32)]
-Size = Annotated[int, Meta(ge=0, le=PAGE_MAX_BYTES)]
+Size = Annotated[int, Meta(ge=0, le=limits.PAGE_MAX_BYTES)]
 # A size or a write condition, where -1 means "unknown" or "no condition".
-MaybeSize = Annotated[int, Meta(ge=-1, le=PAGE_MAX_BYTES)]
+MaybeSize = Annotated[int, Meta(ge=-1, le=limits.PAGE_MAX_BYTES)]
 Condition = Annotated[int, Meta(ge=-1)]
 # A range constraint on a float also rejects NaN.
 Seconds = Annotated[float, Meta(ge=0, le=86_400)]
 Period = Annotated[float, Meta(ge=0.01, le=86_400)]
 # A Unix timestamp within the years 1 to 9999, the range that date libraries can display.
-Time = Annotated[float, Meta(ge=-62_135_596_800, le=TIME_MAX)]
+Time = Annotated[float, Meta(ge=-62_135_596_800, le=limits.TIME_MAX)]
 # A page's expiry as a Unix timestamp on the balancer's clock. 0 means that the page never expires.
-End = Annotated[int, Meta(ge=0, le=TIME_MAX)]
+End = Annotated[int, Meta(ge=0, le=limits.TIME_MAX)]
 Count = U64
 ServerNo = Annotated[int, Meta(ge=0, le=65_535)]
 # A configured topology label (see places.py), or "" for none. A WholePlace also ends with the server's host.
-Place = Annotated[str, Meta(max_length=PLACE_MAX)]
-WholePlace = Annotated[str, Meta(max_length=PLACE_MAX + TEXT_MAX)]
+Place = Annotated[str, Meta(max_length=limits.PLACE_MAX)]
+WholePlace = Annotated[str, Meta(max_length=limits.PLACE_MAX + TEXT_MAX)]
 # Visit counts for hot-page detection. A download of any size counts once. Gateway cache hits do not count.
-Demand = Annotated[list[tuple[Name, Count]], Meta(max_length=VISITS_MAX_PAGES)]
+Demand = Annotated[list[tuple[Name, Count]], Meta(max_length=limits.VISITS_MAX_PAGES)]
 # Stored pages that may have the same content as pages of a batch, so a server can link their files.
-Origins = Annotated[list[tuple[Name, Version]], Meta(max_length=BATCH_MAX_PAGES)]
-ContentType = Annotated[str, Meta(max_length=CONTENT_TYPE_MAX)]
-Extra = Annotated[bytes, Meta(max_length=EXTRA_MAX_BYTES)]
+Origins = Annotated[list[tuple[Name, Version]], Meta(max_length=limits.BATCH_MAX_PAGES)]
+ContentType = Annotated[str, Meta(max_length=limits.CONTENT_TYPE_MAX)]
+Extra = Annotated[bytes, Meta(max_length=limits.EXTRA_MAX_BYTES)]
 # Request counts per latency bucket of RESPONSE_BOUNDS_S (not cumulative), followed by an overflow bucket.
-Histogram = Annotated[list[Count], Meta(max_length=len(RESPONSE_BOUNDS_S) + 1)]
+Histogram = Annotated[list[Count], Meta(max_length=len(limits.RESPONSE_BOUNDS_S) + 1)]
 # What a front end serves (`gateway`, `s3` or `console`), with the URL of each service.
 Services = Annotated[dict[Text, Text], Meta(max_length=8)]
 # The host names at which a front end serves S3 or the console. `*.NAME` stands for all names below NAME.
-ReservedHosts = Annotated[tuple[Text, ...], Meta(max_length=RESERVED_HOSTS_MAX)]
+ReservedHosts = Annotated[tuple[Text, ...], Meta(max_length=limits.RESERVED_HOSTS_MAX)]
 
 #: Write conditions. ABSENT: the page must not exist. A positive value is the required current version.
 ANY: Final = -1
@@ -227,7 +187,7 @@ class Revision(_Value, frozen=True):
     is_null: bool = True
     is_marker: bool = False
     lock: ObjectLock | None = None
-    earlier: Annotated[tuple[LivePeriod, ...], Meta(max_length=PERIODS_MAX)] = ()
+    earlier: Annotated[tuple[LivePeriod, ...], Meta(max_length=limits.PERIODS_MAX)] = ()
     is_clock_doubted: bool = False
     page_since: Time | None = None
     noticed_at: Time = 0.0  # if `since` is 0, when a lifecycle rule began to count the version's age
@@ -276,7 +236,7 @@ class Error(_Message, tag="error"):
     code: Text
     text: Text
     retry_s: Seconds = 0.0
-    names: Annotated[list[Name], Meta(max_length=BATCH_MAX_PAGES)] = []
+    names: Annotated[list[Name], Meta(max_length=limits.BATCH_MAX_PAGES)] = []
     leader: Text | None = None
     reason: Text = ""  # see dws.errors.ErrorReason
     is_temporary: bool | None = None
@@ -328,7 +288,7 @@ class ReadLoads(_Message):
     add up to more than noise. `near_s` is the balancer's setting of that name.
     """
 
-    delayed: Annotated[list[tuple[ServerNo, Seconds, Seconds]], Meta(max_length=SERVERS_MAX)]
+    delayed: Annotated[list[tuple[ServerNo, Seconds, Seconds]], Meta(max_length=limits.SERVERS_MAX)]
     near_s: Seconds
 
 
@@ -340,10 +300,10 @@ class Held(_Message, tag="held"):
     """
 
     told: Mark
-    names: Annotated[list[Name], Meta(max_length=HELD_MAX_NAMES)] | None
+    names: Annotated[list[Name], Meta(max_length=limits.HELD_MAX_NAMES)] | None
     lease_s: Seconds
     loads: ReadLoads | None = None  # only for a lease with `only_config`, and a policy that uses loads
-    folders: Annotated[list[Name], Meta(max_length=HELD_MAX_FOLDERS)] | None = None
+    folders: Annotated[list[Name], Meta(max_length=limits.HELD_MAX_FOLDERS)] | None = None
     """If `names` is None: the top-level folders that contain all changed pages, or None if unknown."""
 
 
@@ -352,13 +312,13 @@ class Locate(_Message, tag="locate"):
     the client's cached list of server addresses. `avoid` lists servers that this client just failed to use.
     """
 
-    names: Annotated[list[Name], Meta(max_length=LOCATE_MAX_NAMES)]
+    names: Annotated[list[Name], Meta(max_length=limits.LOCATE_MAX_NAMES)]
     table: U64 = 0
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
     place: Place = ""  # the reader's location
     with_records: bool = False
     # If not empty, the version to find for each name. The current one is returned if that version is gone.
-    versions: Annotated[list[Version], Meta(max_length=LOCATE_MAX_NAMES)] = []
+    versions: Annotated[list[Version], Meta(max_length=limits.LOCATE_MAX_NAMES)] = []
     # Also find `versions` that the catalog has removed, but servers still store. Their size and digest are 0.
     with_removed: bool = False
 
@@ -375,21 +335,21 @@ class Located(_Message, tag="located"):
     servers: Annotated[list[ServerRef], Meta(max_length=65_536)] | None
     pages: Annotated[
         list[tuple[Version, Size, Digest, OptionalDigest, list[ServerNo]] | None],
-        Meta(max_length=LOCATE_MAX_NAMES),
+        Meta(max_length=limits.LOCATE_MAX_NAMES),
     ]
-    later: Annotated[list["Later"], Meta(max_length=LOCATE_MAX_NAMES)] = []
+    later: Annotated[list["Later"], Meta(max_length=limits.LOCATE_MAX_NAMES)] = []
     # Sent together with `servers`. Clients take the last of the three `private` fields that is not None.
     # This one is `/`, so that a gateway that knows no passwords serves nothing without a token.
-    private: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] = []
+    private: Annotated[list[Text], Meta(max_length=limits.PRIVATE_MAX)] = []
     shown: Mark | None = None  # the balancer's position at this lookup; set only while cache leases exist
     # The metadata of each page that exists, in order. Empty unless the request set `with_records`.
-    records: Annotated[list[Record], Meta(max_length=LOCATE_MAX_NAMES)] = []
+    records: Annotated[list[Record], Meta(max_length=limits.LOCATE_MAX_NAMES)] = []
     config: U64 = 0  # the checksum of the buckets, access keys and domains; 0 if there are none
-    private_setting: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] | None = None
+    private_setting: Annotated[list[Text], Meta(max_length=limits.PRIVATE_MAX)] | None = None
     # Sent together with `records`: when a page's version became current again, if it did.
-    restored: Annotated[dict[Name, Time], Meta(max_length=LOCATE_MAX_NAMES)] = {}
+    restored: Annotated[dict[Name, Time], Meta(max_length=limits.LOCATE_MAX_NAMES)] = {}
     # The balancer's `private` setting. Sent together with `servers`.
-    private_only: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] | None = None
+    private_only: Annotated[list[Text], Meta(max_length=limits.PRIVATE_MAX)] | None = None
 
 
 class Later(_Message):
@@ -427,7 +387,7 @@ class Reserve(_Message, tag="reserve"):
 
     batch: Id
     epoch: Epoch
-    pages: Annotated[list[PutPage], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+    pages: Annotated[list[PutPage], Meta(min_length=1, max_length=limits.BATCH_MAX_PAGES)]
     copies: Annotated[int, Meta(ge=0, le=16)]  # 0: the cluster default
     deadline_s: Seconds
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
@@ -451,7 +411,7 @@ class Redeem(Reserve, tag="redeem"):
     """
 
     version: Version = 0
-    receipts: Annotated[list["Stored"], Meta(max_length=RECEIPTS_MAX)] = []
+    receipts: Annotated[list["Stored"], Meta(max_length=limits.RECEIPTS_MAX)] = []
     is_whole: bool = True
     patience_s: Seconds = 0.0
 
@@ -482,12 +442,12 @@ class Reserved(_Message, tag="reserved"):
     epoch: Epoch
     version: Version
     primary: ServerRef | None
-    skip: Annotated[list[Count], Meta(max_length=BATCH_MAX_PAGES)]
+    skip: Annotated[list[Count], Meta(max_length=limits.BATCH_MAX_PAGES)]
     deadline_s: Seconds
     copies: Count = 0
     backups: Annotated[list[ServerRef], Meta(max_length=16)] = []
     knows_ends: bool = False
-    absent: Annotated[list[Count], Meta(max_length=BATCH_MAX_PAGES)] | None = None
+    absent: Annotated[list[Count], Meta(max_length=limits.BATCH_MAX_PAGES)] | None = None
     level: Count = 0
     room_bytes: int = -1
     kept_bytes: Count = 0
@@ -520,7 +480,7 @@ class Remove(_Message, tag="remove"):
 
     batch: Id
     epoch: Epoch
-    pages: Annotated[list["RemovePage"], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+    pages: Annotated[list["RemovePage"], Meta(min_length=1, max_length=limits.BATCH_MAX_PAGES)]
     deadline_s: Seconds
     decision: Annotated[int, Meta(ge=-1)] = -1  # copied from the preceding Pong; -1: not given
     with_config: bool = False  # if False, configuration records and logs stay, and are reported as missing
@@ -555,8 +515,8 @@ class Step(_Message):
     version: VersionOrNull = 0
     condition: Condition = ANY
     lock: ObjectLock = ObjectLock()
-    tags: Annotated[str, Meta(max_length=EXTRA_MAX_BYTES)] = ""
-    former_id: Annotated[str, Meta(max_length=VERSION_ID_MAX)] = ""
+    tags: Annotated[str, Meta(max_length=limits.EXTRA_MAX_BYTES)] = ""
+    former_id: Annotated[str, Meta(max_length=limits.VERSION_ID_MAX)] = ""
 
 
 class Revise(_Message, tag="revise"):
@@ -567,7 +527,7 @@ class Revise(_Message, tag="revise"):
 
     batch: Id
     epoch: Epoch
-    steps: Annotated[list[Step], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+    steps: Annotated[list[Step], Meta(min_length=1, max_length=limits.BATCH_MAX_PAGES)]
     deadline_s: Seconds
     decision: Count  # copied from the preceding Pong
     bypass_governance: bool = False
@@ -592,10 +552,10 @@ class Outcome(_Message, tag="outcome"):
     copies: Count
     lost: bool = False
     text: Text = ""
-    names: Annotated[list[Name], Meta(max_length=BATCH_MAX_PAGES)] = []
+    names: Annotated[list[Name], Meta(max_length=limits.BATCH_MAX_PAGES)] = []
     asked: Count = 0
     copying: bool = False
-    jobs: Annotated[list[tuple[Text, Text]], Meta(max_length=OUTCOME_JOBS_MAX)] = []
+    jobs: Annotated[list[tuple[Text, Text]], Meta(max_length=limits.OUTCOME_JOBS_MAX)] = []
     decision: Count = 0
     ticket: Ticket | None = None
 
@@ -614,7 +574,7 @@ class List(_Message, tag="list"):
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
-    limit: Annotated[int, Meta(ge=1, le=LIST_MAX_ENTRIES)]
+    limit: Annotated[int, Meta(ge=1, le=limits.LIST_MAX_ENTRIES)]
     delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
     suffix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
 
@@ -622,9 +582,9 @@ class List(_Message, tag="list"):
 class Listing(_Message, tag="listing"):
     """The reply to a request to list pages. `delimiter` is the one applied."""
 
-    records: Annotated[list[Record], Meta(max_length=LIST_MAX_ENTRIES)]
+    records: Annotated[list[Record], Meta(max_length=limits.LIST_MAX_ENTRIES)]
     more: bool
-    folders: Annotated[list[Name], Meta(max_length=LIST_MAX_ENTRIES)] = []
+    folders: Annotated[list[Name], Meta(max_length=limits.LIST_MAX_ENTRIES)] = []
     delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
 
     @property
@@ -660,14 +620,14 @@ class Versions(_Message, tag="versions"):
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     view: View
-    limit: Annotated[int, Meta(ge=1, le=LIST_MAX_ENTRIES)]
+    limit: Annotated[int, Meta(ge=1, le=limits.LIST_MAX_ENTRIES)]
     after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
     after_version: VersionOrNull = 0
     delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
     at: Time = 0.0
     exact: bool = False
     version: VersionOrNull = 0
-    version_id: Annotated[str, Meta(max_length=VERSION_ID_MAX)] = ""
+    version_id: Annotated[str, Meta(max_length=limits.VERSION_ID_MAX)] = ""
     only_folders: bool = False
     only_removed: bool = False
 
@@ -686,7 +646,7 @@ class PageVersion(_Message):
     record: Record | None
     current: Version
     is_latest: bool
-    former_id: Annotated[str, Meta(max_length=VERSION_ID_MAX)] = ""
+    former_id: Annotated[str, Meta(max_length=limits.VERSION_ID_MAX)] = ""
 
     @property
     def version(self) -> int:
@@ -700,18 +660,18 @@ class VersionList(_Message, tag="version-list"):
     a limited number of pages per request, so a reply may be short or empty although more follow.
     """
 
-    versions: Annotated[list[PageVersion], Meta(max_length=LIST_MAX_ENTRIES)]
-    folders: Annotated[list[Name], Meta(max_length=LIST_MAX_ENTRIES)]
+    versions: Annotated[list[PageVersion], Meta(max_length=limits.LIST_MAX_ENTRIES)]
+    folders: Annotated[list[Name], Meta(max_length=limits.LIST_MAX_ENTRIES)]
     more: bool
     after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     after_version: VersionOrNull
     now: Time
     # The pages that existed at the requested time, in a version that is no longer kept.
-    forgotten: Annotated[list[Name], Meta(max_length=LIST_MAX_ENTRIES)] | None = None
+    forgotten: Annotated[list[Name], Meta(max_length=limits.LIST_MAX_ENTRIES)] | None = None
 
 
 class Stat(_Message, tag="stat"):
-    names: Annotated[list[Name], Meta(max_length=LOCATE_MAX_NAMES)]
+    names: Annotated[list[Name], Meta(max_length=limits.LOCATE_MAX_NAMES)]
 
 
 class Holder(_Message):
@@ -730,7 +690,7 @@ class PageStat(_Message):
 
 
 class Stated(_Message, tag="stated"):
-    pages: Annotated[list[PageStat | None], Meta(max_length=LOCATE_MAX_NAMES)]
+    pages: Annotated[list[PageStat | None], Meta(max_length=limits.LOCATE_MAX_NAMES)]
 
 
 class Why(_Message, tag="why"):
@@ -767,7 +727,7 @@ class Because(_Message, tag="because"):
 class Usage(_Message, tag="usage"):
     """A request for the sizes of some top-level folders, named without slashes. `/` means top-level files."""
 
-    folders: Annotated[list[Name], Meta(max_length=LOCATE_MAX_NAMES)]
+    folders: Annotated[list[Name], Meta(max_length=limits.LOCATE_MAX_NAMES)]
 
 
 class FolderUsage(_Message):
@@ -810,7 +770,7 @@ class SpaceUse(_Message):
 
 
 class UsageIs(_Message, tag="usage-is"):
-    folders: Annotated[list[FolderUsage], Meta(max_length=LOCATE_MAX_NAMES)]
+    folders: Annotated[list[FolderUsage], Meta(max_length=limits.LOCATE_MAX_NAMES)]
 
 
 class Status(_Message, tag="status"):
@@ -1021,7 +981,7 @@ class ProxyReport(_Value, frozen=True):
 
     name: Text
     changed_at: float
-    upstreams: Annotated[tuple[UpstreamReport, ...], Meta(max_length=UPSTREAMS_MAX)]
+    upstreams: Annotated[tuple[UpstreamReport, ...], Meta(max_length=limits.UPSTREAMS_MAX)]
 
 
 class FailureReport(_Value, frozen=True):
@@ -1032,8 +992,8 @@ class FailureReport(_Value, frozen=True):
     text: Text
 
 
-FailureReports = Annotated[tuple[FailureReport, ...], Meta(max_length=FAILURES_MAX)]
-ProxyReports = Annotated[tuple[ProxyReport, ...], Meta(max_length=PROXIES_MAX)]
+FailureReports = Annotated[tuple[FailureReport, ...], Meta(max_length=limits.FAILURES_MAX)]
+ProxyReports = Annotated[tuple[ProxyReport, ...], Meta(max_length=limits.PROXIES_MAX)]
 #: The states of an upstream.
 UP, DOWN, FORBIDDEN, UNKNOWN = "up", "down", "forbidden", "unknown"
 
@@ -1117,16 +1077,16 @@ class ClusterStatus(_Message, tag="cluster"):
     lookups: Count
     servers: list[ServerStatus]
     counters: dict[str, int]
-    choices: Annotated[list[RecentChoice], Meta(max_length=CHOICES_MAX)] = []
+    choices: Annotated[list[RecentChoice], Meta(max_length=limits.CHOICES_MAX)] = []
     repair: RepairStatus = msgspec.field(default_factory=RepairStatus)
     rebalance: RebalanceStatus = msgspec.field(default_factory=RebalanceStatus)
-    refused: Annotated[list[RefusedServer], Meta(max_length=REFUSED_MAX)] = []
+    refused: Annotated[list[RefusedServer], Meta(max_length=limits.REFUSED_MAX)] = []
     balancers: Annotated[list[BalancerStatus], Meta(max_length=BALANCERS_MAX)] = []  # empty if only one
     log: Text = ""  # the current problem with the balancers' shared log, if any
-    apps: Annotated[list[AppStatus], Meta(max_length=APPS_MAX)] = []
-    pairs: Annotated[list[SilentPair], Meta(max_length=PAIRS_MAX)] = []
+    apps: Annotated[list[AppStatus], Meta(max_length=limits.APPS_MAX)] = []
+    pairs: Annotated[list[SilentPair], Meta(max_length=limits.PAIRS_MAX)] = []
     separation: SeparationStatus = msgspec.field(default_factory=SeparationStatus)
-    hot: Annotated[list[HotPage], Meta(max_length=HOT_MAX)] = []
+    hot: Annotated[list[HotPage], Meta(max_length=limits.HOT_MAX)] = []
     dws_version: Text = ""  # of the balancer that replies
     # The replaced and removed versions that buckets keep. Unlike `pages`, `page_copies` counts them too.
     kept_versions: Count = 0
@@ -1136,13 +1096,13 @@ class ClusterStatus(_Message, tag="cluster"):
     file_bytes: Count = 0
     closed: Text = ""  # why a rebuilt catalog keeps all pages private and read-only, with the remedy
     clock: Text = ""  # the current problem with the nodes' clocks, if any
-    front_ends: Annotated[list[FrontEndStatus], Meta(max_length=FRONT_ENDS_MAX)] = []
+    front_ends: Annotated[list[FrontEndStatus], Meta(max_length=limits.FRONT_ENDS_MAX)] = []
     refused_bytes: Count = 0  # the size of a recently refused upload for which there is still no space
     etcd: list[EtcdMemberStatus] = []  # empty without etcd
     backup_jobs_sent: Count = 0  # Copy jobs since the balancer started
-    app_groups: Annotated[list[AppGroupStatus], Meta(max_length=APPS_MAX)] = []
+    app_groups: Annotated[list[AppGroupStatus], Meta(max_length=limits.APPS_MAX)] = []
     # The top-level folders whose uploads are being refused because their history fills the disks.
-    refused_folders: Annotated[list[Name], Meta(max_length=REFUSED_MAX)] = []
+    refused_folders: Annotated[list[Name], Meta(max_length=limits.REFUSED_MAX)] = []
     default_history: Text = ""  # the balancer's setting of this name
     run_id: Text = ""  # differs between two copies of a catalog in the same epoch
     lost: LossStatus | None = None  # None until every web server has reported its pages
@@ -1257,7 +1217,7 @@ class SnapshotPart(_Message, tag="snapshot-part"):
 
     decision: Count
     parts: Count
-    entries: Annotated[list[SnapshotEntry], Meta(max_length=LIST_MAX_ENTRIES)]
+    entries: Annotated[list[SnapshotEntry], Meta(max_length=limits.LIST_MAX_ENTRIES)]
 
 
 class Erase(_Message, tag="erase"):
@@ -1280,7 +1240,7 @@ class ErasedServer(_Message):
 
 
 class Erasing(_Message, tag="erasing"):
-    servers: Annotated[list[ErasedServer], Meta(max_length=SERVERS_MAX)]
+    servers: Annotated[list[ErasedServer], Meta(max_length=limits.SERVERS_MAX)]
 
 
 class Ping(_Message, tag="ping"):
@@ -1292,7 +1252,7 @@ class Ping(_Message, tag="ping"):
 class HostsBehind(_Message, tag="hosts-behind"):
     """The hosts whose catalog on disk, after a short wait, still lacks a change from before the request."""
 
-    hosts: Annotated[list[Text], Meta(max_length=SERVERS_MAX)]
+    hosts: Annotated[list[Text], Meta(max_length=limits.SERVERS_MAX)]
     may_catch_up: bool = False  # False if all of these hosts are down
 
 
@@ -1489,7 +1449,7 @@ class CopyFailed(_Message, tag="copy-failed"):
 class Fetch(_Message, tag="fetch"):
     """A request for the full content of several small pages."""
 
-    pages: Annotated[list[tuple[Name, Version]], Meta(max_length=FETCH_MAX_PAGES)]
+    pages: Annotated[list[tuple[Name, Version]], Meta(max_length=limits.FETCH_MAX_PAGES)]
     for_copy: bool = False  # sent by another web server or by a periodic check, so it is not a visit
 
 
@@ -1535,7 +1495,7 @@ class DigestList(_Message, tag="digest-list"):
 
 
 class StagePart(_Message):
-    page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
+    page: Annotated[int, Meta(ge=0, lt=limits.BATCH_MAX_PAGES)]
     offset: Size
     length: Count
 
@@ -1547,7 +1507,7 @@ class Stage(_Message, tag="stage"):
     batch: Id
     version: Version
     incarnation: U64
-    parts: Annotated[list[StagePart], Meta(max_length=BATCH_MAX_PAGES)]
+    parts: Annotated[list[StagePart], Meta(max_length=limits.BATCH_MAX_PAGES)]
 
 
 class Staged(_Message, tag="staged"):
@@ -1574,7 +1534,7 @@ class AssemblePart(_Message):
     """One piece of a server-side copy: write the stored byte range `span` at `offset` of the new page.
     `alone` is True if the new page has no other pieces."""
 
-    page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
+    page: Annotated[int, Meta(ge=0, lt=limits.BATCH_MAX_PAGES)]
     offset: Size
     span: Span
     alone: bool = False
@@ -1587,7 +1547,7 @@ class Assemble(_Message, tag="assemble"):
     batch: Id
     version: Version
     incarnation: U64
-    parts: Annotated[list[AssemblePart], Meta(min_length=1, max_length=ASSEMBLE_MAX_PARTS)]
+    parts: Annotated[list[AssemblePart], Meta(min_length=1, max_length=limits.ASSEMBLE_MAX_PARTS)]
 
 
 class Assembled(_Message, tag="assembled"):
@@ -1595,13 +1555,13 @@ class Assembled(_Message, tag="assembled"):
     ranges are copied, `digests` has the digest of the bytes written to each new page."""
 
     done_bytes: Count
-    digests: Annotated[list[tuple[Count, Digest]], Meta(max_length=ASSEMBLE_MAX_PARTS)] = []
+    digests: Annotated[list[tuple[Count, Digest]], Meta(max_length=limits.ASSEMBLE_MAX_PARTS)] = []
 
 
 class CommitPage(_Message):
     """The metadata of one uploaded page in a commit request. `page` is its index in the batch."""
 
-    page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
+    page: Annotated[int, Meta(ge=0, lt=limits.BATCH_MAX_PAGES)]
     name: NewName
     size: Size
     digest: Digest
@@ -1621,7 +1581,7 @@ class Commit(_Message, tag="commit"):
     batch: Id
     version: Version
     incarnation: U64
-    pages: Annotated[list[CommitPage], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+    pages: Annotated[list[CommitPage], Meta(min_length=1, max_length=limits.BATCH_MAX_PAGES)]
     with_bytes: bool = False
     copies: Annotated[int, Meta(ge=0, le=16)] = 0
     wants_receipt: bool = False
@@ -1630,7 +1590,7 @@ class Commit(_Message, tag="commit"):
 class SpoolFile(_Message):
     """A page that a gateway has written to a web server's `staging/`, as the file named `number`."""
 
-    number: Annotated[int, Meta(ge=SPOOL_NUMBER_MIN)]
+    number: Annotated[int, Meta(ge=limits.SPOOL_NUMBER_MIN)]
     digest_list: bytes
     checksums: bytes  # those of its blocks
 
@@ -1664,7 +1624,7 @@ class Sums(_Message, tag="sums"):
 
 class SumsAre(_Message, tag="sums-are"):
     number: Count
-    sums: Annotated[list[U64], Meta(min_length=MANIFEST_BUCKETS, max_length=MANIFEST_BUCKETS)]
+    sums: Annotated[list[U64], Meta(min_length=limits.MANIFEST_BUCKETS, max_length=limits.MANIFEST_BUCKETS)]
 
 
 class Manifest(_Message, tag="manifest"):
@@ -1672,16 +1632,16 @@ class Manifest(_Message, tag="manifest"):
     version, and this asks for up to `limit` records of one bucket, starting at the cursor `after`."""
 
     incarnation: U64
-    bucket: Annotated[int, Meta(ge=0, lt=MANIFEST_BUCKETS)]
+    bucket: Annotated[int, Meta(ge=0, lt=limits.MANIFEST_BUCKETS)]
     after: Annotated[bytes, Meta(max_length=24)]
-    limit: Annotated[int, Meta(ge=1, le=MANIFEST_MAX_RECORDS)]
+    limit: Annotated[int, Meta(ge=1, le=limits.MANIFEST_MAX_RECORDS)]
 
 
 class ManifestPage(_Message, tag="manifest-page"):
     """One part of a web server's page list. `after` is the next cursor, or empty at the end of the bucket."""
 
-    bucket: Annotated[int, Meta(ge=0, lt=MANIFEST_BUCKETS)]
-    records: Annotated[list[Record], Meta(max_length=MANIFEST_MAX_RECORDS)]
+    bucket: Annotated[int, Meta(ge=0, lt=limits.MANIFEST_BUCKETS)]
+    records: Annotated[list[Record], Meta(max_length=limits.MANIFEST_MAX_RECORDS)]
     after: Annotated[bytes, Meta(max_length=24)]
 
 
@@ -1706,15 +1666,15 @@ class Verify(_Message, tag="verify"):
     """The balancer's request that a web server reread these pages from disk and check their digests."""
 
     incarnation: U64
-    records: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=VERIFY_MAX_RECORDS)]
+    records: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=limits.VERIFY_MAX_RECORDS)]
 
 
 class Verified(_Message, tag="verified"):
     """A web server's result of checking pages on disk. `good` and `damaged` hold indexes into the request,
     and omit pages that it lacks or could not read. Damaged pages no longer count as replicas."""
 
-    good: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
-    damaged: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
+    good: Annotated[list[Count], Meta(max_length=limits.VERIFY_MAX_RECORDS)]
+    damaged: Annotated[list[Count], Meta(max_length=limits.VERIFY_MAX_RECORDS)]
 
 
 class Wipe(_Message, tag="wipe"):
@@ -1724,7 +1684,7 @@ class Wipe(_Message, tag="wipe"):
     incarnation: U64
     target: Name
     after: bytes
-    unwanted: Annotated[list[Dropped], Meta(max_length=BATCH_MAX_PAGES)]
+    unwanted: Annotated[list[Dropped], Meta(max_length=limits.BATCH_MAX_PAGES)]
 
 
 class Wiped(_Message, tag="wiped"):
@@ -1732,7 +1692,7 @@ class Wiped(_Message, tag="wiped"):
     of the target that the step found in quarantine, and `remains` describes what it could not remove."""
 
     after: bytes
-    quarantined: Annotated[list[Dropped], Meta(max_length=BATCH_MAX_PAGES)] = []
+    quarantined: Annotated[list[Dropped], Meta(max_length=limits.BATCH_MAX_PAGES)] = []
     remains: list[str] = []
 
 
@@ -1752,7 +1712,7 @@ class Reached(_Message, tag="reached"):
 class Doubt(_Message, tag="doubt"):
     """A reader's report that these pages failed their digest check. The web server then verifies them."""
 
-    pages: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=FETCH_MAX_PAGES)]
+    pages: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=limits.FETCH_MAX_PAGES)]
 
 
 #: The most sites whose traffic a node counts. With the longest names, they still fit in one frame.
@@ -1810,10 +1770,10 @@ class Visits(_Message, tag="visits"):
     served: Count
     failed: Count
     bytes_sent: Count
-    pages: Annotated[list[tuple[Name, Count, Count]], Meta(max_length=VISITS_MAX_PAGES)]
+    pages: Annotated[list[tuple[Name, Count, Count]], Meta(max_length=limits.VISITS_MAX_PAGES)]
     response: Histogram = []
     # Pages that the HTTP process found corrupt, which the web server should verify.
-    damaged: Annotated[list[tuple[Name, Version]], Meta(max_length=VISITS_MAX_PAGES)] = []
+    damaged: Annotated[list[tuple[Name, Version]], Meta(max_length=limits.VISITS_MAX_PAGES)] = []
     # The sum of the response times that the `response` histogram counts.
     response_s: Annotated[float, Meta(ge=0)] = 0.0
     demand: Demand = []  # visits served without involving the web server, which has not counted them
@@ -1843,7 +1803,7 @@ class Copy(_Message, tag="copy"):
     start_nonce: U64
     decision: Count
     source: ServerRef
-    records: Annotated[list[Record], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+    records: Annotated[list[Record], Meta(min_length=1, max_length=limits.BATCH_MAX_PAGES)]
     job: U64 = 0
     origins: Origins = []
 
@@ -1853,7 +1813,7 @@ class Drop(_Message, tag="drop"):
 
     start_nonce: U64
     decision: Count
-    records: Annotated[list[Dropped], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
+    records: Annotated[list[Dropped], Meta(min_length=1, max_length=limits.BATCH_MAX_PAGES)]
 
 
 # -- apps ----------------------------------------------------------------------------------
@@ -1946,9 +1906,9 @@ class AppsAre(_Message, tag="apps-are"):
     """
 
     table: U64
-    apps: Annotated[list[AppRef], Meta(max_length=APPS_MAX)] | None
+    apps: Annotated[list[AppRef], Meta(max_length=limits.APPS_MAX)] | None
     settled: bool = True
-    reserved: Annotated[list[Name], Meta(max_length=APPS_MAX)] | None = None
+    reserved: Annotated[list[Name], Meta(max_length=limits.APPS_MAX)] | None = None
 
 
 class AppRequest(_Message, tag="app-request"):
@@ -2108,7 +2068,7 @@ class Beat(_Message, tag="beat", kw_only=True):
     disk_full: bool = False  # the server accepts no new pages, regardless of its quota
     http_lag_s: Seconds = 0.0  # how long a request waits for the server's HTTP process
     # The versions of the uploads that received data in the last few seconds.
-    uploads: Annotated[list[Version], Meta(max_length=UPLOADS_MAX)] | None = None
+    uploads: Annotated[list[Version], Meta(max_length=limits.UPLOADS_MAX)] | None = None
     wall: Time = 0.0  # the Unix time of the server's clock
     inodes: Count = 0  # of the server's file system; 0 if unknown or unlimited
     inodes_free: Count = 0

@@ -2,69 +2,8 @@
 
 from typing import Any, Final
 
-from dws.protocol.messages import (
-    ABSENT,
-    Abort,
-    Action,
-    AppBeat,
-    AppHello,
-    Apps,
-    AppTalk,
-    Assemble,
-    Await,
-    Beat,
-    Changes,
-    ClaimVersions,
-    Commit,
-    CommitFile,
-    ConfirmFolder,
-    Copy,
-    CopyFailed,
-    Digests,
-    Doubt,
-    Drain,
-    Drop,
-    Erase,
-    Fetch,
-    Follow,
-    Forget,
-    ForgetFrontEnd,
-    FrontEndBeat,
-    Hello,
-    Hold,
-    List,
-    Locate,
-    Manifest,
-    NodeStats,
-    Pause,
-    Ping,
-    Reach,
-    Read,
-    ReadCatalog,
-    ReadSnapshot,
-    Rebalance,
-    Redeem,
-    Relay,
-    Relayed,
-    Remove,
-    Reserve,
-    Resume,
-    Revise,
-    Stage,
-    Stat,
-    Status,
-    Stored,
-    Sums,
-    Unstage,
-    Usage,
-    Verify,
-    Versions,
-    Visits,
-    Why,
-    Wipe,
-)
-from dws.protocol.names import AUDIT_PREFIX
-from dws.protocol.namespace import SYSTEM, Kind, kind_of
+from dws.protocol import messages
+from dws.protocol.names import AUDIT_PREFIX, SYSTEM, Kind, kind_of
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -78,26 +17,30 @@ ROLES: Final = (*CLIENT_ROLES, NODE)
 #: The minimum role for each request type. Add every new request here, or nobody will be allowed to send it.
 TAKES: Final[dict[type[Any], str]] = {
     # to the balancer
-    Locate: READ, Apps: READ, List: READ, Stat: READ, Why: READ, Status: READ, Usage: READ,
-    Versions: READ, ReadSnapshot: READ,
-    ClaimVersions: READ,  # a claim yields to uploads that need its space
-    Relay: READ,  # the leader checks the wrapped request separately
-    Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE, Revise: WRITE,
-    Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN, Erase: ADMIN,
-    ForgetFrontEnd: ADMIN, ConfirmFolder: ADMIN,
-    Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Follow: NODE, Beat: NODE,
-    AppHello: NODE, AppBeat: NODE, FrontEndBeat: NODE, Relayed: NODE,
-    Hold: NODE,  # a lease holder can delay writes
-    Redeem: NODE,  # it carries the reports of web servers
+    messages.Locate: READ, messages.Apps: READ, messages.List: READ, messages.Stat: READ, messages.Why: READ,
+    messages.Status: READ, messages.Usage: READ, messages.Versions: READ, messages.ReadSnapshot: READ,
+    messages.ClaimVersions: READ,  # a claim yields to uploads that need its space
+    messages.Relay: READ,  # the leader checks the wrapped request separately
+    messages.Reserve: WRITE, messages.Await: WRITE, messages.Abort: WRITE, messages.Remove: WRITE,
+    messages.Revise: WRITE,
+    messages.Drain: ADMIN, messages.Pause: ADMIN, messages.Resume: ADMIN, messages.Forget: ADMIN,
+    messages.Rebalance: ADMIN, messages.Erase: ADMIN, messages.ForgetFrontEnd: ADMIN,
+    messages.ConfirmFolder: ADMIN,
+    messages.Hello: NODE, messages.Stored: NODE, messages.CopyFailed: NODE, messages.ReadCatalog: NODE,
+    messages.Follow: NODE, messages.Beat: NODE,
+    messages.AppHello: NODE, messages.AppBeat: NODE, messages.FrontEndBeat: NODE, messages.Relayed: NODE,
+    messages.Hold: NODE,  # a lease holder can delay writes
+    messages.Redeem: NODE,  # it carries the reports of web servers
     # to an app
-    AppTalk: NODE,
+    messages.AppTalk: NODE,
     # to both
-    Ping: READ, NodeStats: READ,
+    messages.Ping: READ, messages.NodeStats: READ,
     # to a web server
-    Fetch: READ, Read: READ, Digests: READ, Doubt: READ,
-    Stage: WRITE, Assemble: WRITE, Commit: WRITE, Unstage: WRITE,
-    Sums: NODE, Manifest: NODE, Changes: NODE, Verify: NODE, Visits: NODE, Copy: NODE, Drop: NODE,
-    Reach: NODE, Wipe: NODE, CommitFile: NODE,
+    messages.Fetch: READ, messages.Read: READ, messages.Digests: READ, messages.Doubt: READ,
+    messages.Stage: WRITE, messages.Assemble: WRITE, messages.Commit: WRITE, messages.Unstage: WRITE,
+    messages.Sums: NODE, messages.Manifest: NODE, messages.Changes: NODE, messages.Verify: NODE,
+    messages.Visits: NODE, messages.Copy: NODE, messages.Drop: NODE, messages.Reach: NODE,
+    messages.Wipe: NODE, messages.CommitFile: NODE,
 }  # fmt: skip
 
 #: The message types that each role may send.
@@ -109,19 +52,19 @@ ALLOWED: Final[dict[str, frozenset[type[Any]]]] = {
 
 def admin_only_change(message: object) -> str | None:
     """Return what this write does that only admins and nodes may, such as "purging /a", or None."""
-    if type(message) is not Revise:
+    if type(message) is not messages.Revise:
         page = admin_only_page(message)
         return page and f"changing {page}"
     if message.bypass_governance:
         return "bypassing governance retention"
     for step in message.steps:
-        if step.action is Action.PURGE:
+        if step.action is messages.Action.PURGE:
             return f"purging a version of {step.name}"
-        if step.action is Action.DISCARD:
+        if step.action is messages.Action.DISCARD:
             return "accepting the loss of files"
-        if step.action is Action.IDENTIFY:
+        if step.action is messages.Action.IDENTIFY:
             return f"changing a version id of {step.name}"
-        if step.action is Action.HOLD and not step.lock.legal_hold:
+        if step.action is messages.Action.HOLD and not step.lock.legal_hold:
             return f"releasing the legal hold of {step.name}"
     return None
 
@@ -131,14 +74,16 @@ def admin_only_page(message: object) -> str | None:
 
     Other writers may add entries to the audit log, but cannot replace or remove any.
     """
-    if type(message) is Reserve:
+    if type(message) is messages.Reserve:
         names = [
-            it.name for it in message.pages if it.condition != ABSENT or not it.name.startswith(AUDIT_PREFIX)
+            it.name
+            for it in message.pages
+            if it.condition != messages.ABSENT or not it.name.startswith(AUDIT_PREFIX)
         ]
-    elif type(message) is Commit:
+    elif type(message) is messages.Commit:
         # A rebuild of the catalog would adopt a page that was only written to a web server.
         names = [page.name for page in message.pages if not page.name.startswith(AUDIT_PREFIX)]
-    elif type(message) is Remove:
+    elif type(message) is messages.Remove:
         # A program may remove all that it lists below `/`. The balancer then skips the configuration.
         names = [it.name for it in message.pages if message.with_config or kind_of(it.name) is Kind.LOG]
     else:

@@ -3,8 +3,7 @@
 from typing import Final, NamedTuple
 
 from dws.protocol.limits import NAME_MAX_BYTES
-from dws.protocol.names import parse_version, site_name_error
-from dws.protocol.namespace import is_reserved_name
+from dws.protocol.names import is_reserved_name, parse_version, site_name_error
 from dws.protocol.releases import FRONT_PAGES, state_name
 
 #: Every folder is served by the same file names as a site's front page.

@@ -10,26 +10,8 @@ from dws.balancer.balancer import Balancer
 from dws.primitives.grouping import grouped
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Locate, Located, Record
-from dws.recording.frames import (
-    FAILURE_REPORT,
-    FRAME_MAX_BYTES,
-    NOTHING,
-    PAGE_STORE_NAMES,
-    PREFIX,
-    STABLE_PROPERTIES,
-    BalancerStart,
-    BookChanges,
-    ChecksumChain,
-    DataPlaneChanges,
-    EndFrame,
-    EventFrame,
-    Frame,
-    LoadChanges,
-    Records,
-    WebServerStart,
-    digest_of,
-    encode,
-)
+from dws.recording import frames
+from dws.recording.frames import EventFrame, LoadChanges, digest_of
 from dws.stores.interface import CatalogEntry, PageStore
 from dws.webserver.webserver import WebServer
 
@@ -57,9 +39,9 @@ class Recorder:
     Once the recording is full, calls are passed to the state machine without being recorded.
     """
 
-    def __init__(self, sink: Sink, start: BalancerStart | WebServerStart) -> None:
+    def __init__(self, sink: Sink, start: frames.BalancerStart | frames.WebServerStart) -> None:
         self._sink = sink
-        self._chain = ChecksumChain()
+        self._chain = frames.ChecksumChain()
         self._recording = True
         self._machine: Any = None
         self._handle: Callable[[Any, float], Effects]
@@ -68,7 +50,7 @@ class Recorder:
         self._steady: dict[str, Any] = {}
         self._tags: dict[int, _Tag] = {}
         self._tags_given = 0
-        self._changes: DataPlaneChanges | None = None
+        self._changes: frames.DataPlaneChanges | None = None
         self._start = start
         self._write(start)
 
@@ -76,7 +58,7 @@ class Recorder:
         """Yield the catalog's entries unchanged, writing them to the recording as they pass."""
         for group in grouped(entries, _RECORDS_PER_FRAME):
             records = [each for each in group if isinstance(each, Record)]
-            self._write(Records(records, [each for each in group if not isinstance(each, Record)]))
+            self._write(frames.Records(records, [each for each in group if not isinstance(each, Record)]))
             yield from group
 
     def noting(self, name: str, read: Callable[..., Any]) -> Callable[..., Any]:
@@ -85,7 +67,7 @@ class Recorder:
         def noted(*arguments: Any) -> Any:
             value = read(*arguments)
             if self._inside:
-                self._reads.append((name, Raw(encode(value))))
+                self._reads.append((name, Raw(frames.encode(value))))
             return value
 
         return noted
@@ -98,14 +80,14 @@ class Recorder:
         if self._inside:
             known = self._steady.get(name, self)
             self._steady[name] = value
-            self._reads.append((name, NOTHING if known == value else Raw(encode(value))))
+            self._reads.append((name, frames.NOTHING if known == value else Raw(frames.encode(value))))
 
     def begin(self, machine: Balancer | WebServer) -> None:
         self._machine = machine
         self._handle = machine.handle
         self._inside = False
-        self._changes = LoadChanges(machine) if isinstance(machine, Balancer) else BookChanges(machine)
-        self._record_event("", self._start.now, [], NOTHING, [])
+        self._changes = LoadChanges(machine) if isinstance(machine, Balancer) else frames.BookChanges(machine)
+        self._record_event("", self._start.now, [], frames.NOTHING, [])
         self._sink.flush()
 
     def handle(self, event: Any, now: float) -> Effects:
@@ -141,7 +123,7 @@ class Recorder:
         if request.avoid and self._recording:
             assert self._changes is not None
             changed = self._changes.take()
-            self._record_event(FAILURE_REPORT, now, [Raw(encode(request.avoid))], changed, [])
+            self._record_event(frames.FAILURE_REPORT, now, [Raw(frames.encode(request.avoid))], changed, [])
         located: Located = self._machine.locate(request, now)
         return located
 
@@ -150,14 +132,14 @@ class Recorder:
         if self._recording:
             self._recording = False
             self._tags.clear()
-            body = encode(EndFrame(reason))
-            self._sink.finish(PREFIX.pack(len(body), self._chain.next(body)) + body, reason)
+            body = frames.encode(frames.EndFrame(reason))
+            self._sink.finish(frames.PREFIX.pack(len(body), self._chain.next(body)) + body, reason)
 
     def _fields(self, event: Any) -> list[Raw]:
         """Encode an event's fields. Call this before handling the event, as the state machine may modify
         them."""
         return [
-            Raw(encode(self._resolve_tag(value) if name == "tag" else value))
+            Raw(frames.encode(self._resolve_tag(value) if name == "tag" else value))
             for name, value in zip(event.__struct_fields__, msgspec.structs.astuple(event), strict=True)
         ]
 
@@ -167,15 +149,15 @@ class Recorder:
         reads, self._reads = self._reads, []
         self._write(EventFrame(kind, now, fields, changed, reads, len(effects), digest_of(effects), raised))
 
-    def _write(self, frame: Frame) -> None:
+    def _write(self, frame: frames.Frame) -> None:
         if not self._recording:
             return
-        body = encode(frame)
-        if len(body) > FRAME_MAX_BYTES:
-            self.end(f"an event of {len(body):,} bytes exceeds the limit of {FRAME_MAX_BYTES:,} bytes")
+        body = frames.encode(frame)
+        if len(body) > frames.FRAME_MAX_BYTES:
+            self.end(f"an event of {len(body):,} bytes exceeds the limit of {frames.FRAME_MAX_BYTES:,} bytes")
             return
         before = self._chain.last
-        if not self._sink.write(PREFIX.pack(len(body), self._chain.next(body)) + body):
+        if not self._sink.write(frames.PREFIX.pack(len(body), self._chain.next(body)) + body):
             self._chain.last = before
             self.end("the recording reached its size limit")
 
@@ -210,12 +192,12 @@ class _ReadStore:
         self._recorder = recorder
         self._store = store
         self.get_each = store.get_each
-        for name in PAGE_STORE_NAMES:
-            if name not in STABLE_PROPERTIES:
+        for name in frames.PAGE_STORE_NAMES:
+            if name not in frames.STABLE_PROPERTIES:
                 setattr(self, name, recorder.noting(name, getattr(store, name)))
 
     def __getattr__(self, name: str) -> object:
-        if name not in STABLE_PROPERTIES:
+        if name not in frames.STABLE_PROPERTIES:
             raise AttributeError(name)
         value = getattr(self._store, name)
         self._recorder.note_steady(name, value)

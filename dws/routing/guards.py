@@ -11,8 +11,7 @@ from dws.access.password_settings import Password, combined, passwords_for, sett
 from dws.access.path_patterns import Pattern
 from dws.access.visibility import is_closed, visibility
 from dws.access.visitors import Networks, parse_rate
-from dws.routing.admission import AddressList, Login, RateLimit, parse_login
-from dws.routing.rules import CompiledRule
+from dws.routing.rules import AddressList, CompiledRule, Login, RateLimit, parse_login
 from dws.routing.table import RouteTable
 from dws.tenancy.config import PasswordSetting
 from dws.tenancy.passwords import with_hash

@@ -33,8 +33,7 @@ from dws.access.url_readings import is_ambiguous, is_plain, other_readings
 from dws.access.visibility import Visibility, visibility
 from dws.protocol.addresses import url_path
 from dws.protocol.limits import NAME_MAX_BYTES
-from dws.protocol.names import folders_above
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import Kind, folders_above, kind_of
 from dws.protocol.urls import (
     NOT_UTF8,
     candidates,

@@ -1,4 +1,4 @@
-"""Compiles the rules of a domain, and finds those that match a request.
+"""Compiles the rules of a domain and their guards, and finds those that match a request.
 
 Actions and headers match the path as it is. Guards also match it in any letter case and as a lenient server
 reads it. A request's method and headers are reduced to a number, the set of conditions that it does not meet.
@@ -7,7 +7,9 @@ That number is part of the key of a cached route, so a route serves only request
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import lru_cache
 from typing import Final
+from urllib.parse import urlsplit
 from zlib import crc32
 
 import msgspec
@@ -16,12 +18,66 @@ from msgspec import Struct
 from dws.access.basic_auth import unicode_forms
 from dws.access.path_patterns import Pattern, RuleIndex, matches_wildcards
 from dws.access.site_rules import RedirectRule, forced_redirect, lenient_path
+from dws.access.visitors import UNKNOWN_ADDRESS, Address, Networks, Rate
 from dws.primitives.units import parse_duration, parse_size
 from dws.protocol.limits import PROXY_TIMEOUT_S
-from dws.routing.admission import parse_login
 from dws.tenancy.proxies import checked_health_path
 from dws.tenancy.records import Domain, Proxy, ProxyUpstream, Rule
-from dws.tenancy.upstreams import parse_upstream
+from dws.tenancy.upstreams import Upstream, parse_upstream
+
+_URL: Final = re.compile(r"[!-~]+")
+
+
+class AddressList(Struct, frozen=True, gc=False, eq=False):
+    """Admit only the addresses that are `allowed`, if there is such a list, and are not `denied`."""
+
+    allowed: Networks | None
+    denied: Networks | None
+    source: str
+
+
+@lru_cache(1_024)
+def admits(guard: AddressList, address: Address) -> bool:
+    if address is UNKNOWN_ADDRESS or (guard.denied is not None and address in guard.denied):
+        return False
+    return guard.allowed is None or address in guard.allowed
+
+
+class RateLimit(Struct, frozen=True, gc=False):
+    """Limit each address's requests. `text` is the rate as written, and `name` identifies the counts."""
+
+    rate: Rate
+    text: str
+    name: str
+    source: str
+
+
+class Login(Struct, frozen=True, gc=False):
+    """Ask a login service whether to admit the request.
+
+    Attributes:
+        proxy: The name of the proxy that reaches the service at `url`. `target` is the path and query.
+        copied: The lower-case names of the service's response headers that a backend gets.
+        sign_in: Where a browser goes if the service answers 401, or "".
+    """
+
+    url: str
+    proxy: str
+    target: str
+    copied: tuple[str, ...]
+    sign_in: str
+    source: str
+
+
+def parse_login(text: str) -> tuple[Upstream, str]:
+    """Return the server of a `forward_auth` URL, and the path and query. Raises ValueError."""
+    url = urlsplit(text if "://" in text else f"//{text}")
+    if not (_URL.fullmatch(text) and url.netloc and url.path) or url.fragment or url.scheme == "unix":
+        example = "http://localhost:4180/oauth2/auth"
+        raise ValueError(f"expected the full URL of the service's check, with its path, such as {example}")
+    server = parse_upstream(f"{url.scheme}://{url.netloc}" if url.scheme else url.netloc)
+    return server, url.path + (f"?{url.query}" if url.query else "")
+
 
 #: Returns all values of a request's header, given its name in lower case.
 HeaderValues = Callable[[str], Sequence[str]]

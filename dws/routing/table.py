@@ -17,7 +17,7 @@ from dws.access.password_settings import Settings
 from dws.protocol.urls import is_content, is_reserved
 from dws.routing.rules import NO_DOMAIN_RULES, RuleSet
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.preview_hosts import PreviewHost, parse_preview_host
+from dws.tenancy.previews import PreviewHost, parse_preview_host
 from dws.tenancy.records import Domain, Proxy
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.validation import is_dns_name

@@ -1,9 +1,13 @@
-"""Child processes, their restarts with backoff, and the log files of nodes.
+"""Child processes: their command lines, their restarts with backoff, and the log files of nodes.
 
 Each child runs in its own Unix session, so Ctrl-C reaches only its parent. The child watches a pipe (the
 lifeline), and is killed when its parent dies.
+
+A child from `child_command` gets its parent's settings as JSON. It reads neither dws.toml nor the
+environment, so it is not affected by changes to those when it is restarted.
 """
 
+import logging
 import os
 import shutil
 import signal
@@ -14,8 +18,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from pathlib import Path
-from typing import IO, Final, Protocol
+from typing import IO, Final, Protocol, TypeVar
 
+import msgspec
 from msgspec import Struct
 
 import dws
@@ -337,3 +342,28 @@ def node_environment() -> dict[str, str]:
     package = str(Path(dws.__file__).absolute().parent.parent)
     path = [package, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     return kept | {"DWS_CONFIG": "", "PYTHONPATH": os.pathsep.join(dict.fromkeys(path))}
+
+
+_Settings = TypeVar("_Settings", bound=Struct)
+
+
+def child_command(*arguments: str | Struct, safe_path: bool = True) -> list[str]:
+    """Return the command `dws serve ARGUMENTS` with this process's log level.
+
+    With `safe_path`, Python does not import modules from the working directory.
+    """
+    level = logging.getLevelName(logging.getLogger().getEffectiveLevel()).lower()
+    words = [
+        each if isinstance(each, str) else msgspec.json.encode(each, enc_hook=os.fspath).decode()
+        for each in arguments
+    ]
+    python = [sys.executable, "-P"] if safe_path else [sys.executable]
+    return [*python, "-m", "dws", "serve", *words, "--log-level", level]
+
+
+def decode_argument(argument: str, kind: type[_Settings]) -> _Settings:
+    """Decode the JSON settings that the parent process passed as a command-line argument."""
+    try:
+        return msgspec.json.decode(argument, type=kind, dec_hook=lambda _, path: Path(path))
+    except msgspec.DecodeError as error:
+        raise ConfigError(f"invalid settings from the parent process: {error}") from None

@@ -13,7 +13,7 @@ import zmq
 from dws.auth.keys import ClientKey
 from dws.client.download import Page
 from dws.protocol.messages import Record
-from dws.protocol.namespace import Kinds
+from dws.protocol.names import Kinds
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.inputs.arguments import checked_key, checked_place
 from dws.sdk.inputs.signatures import checked, checked_methods

@@ -38,25 +38,12 @@ from dws.protocol.limits import (
     LOCATE_MAX_NAMES,
     MIB,
 )
-from dws.protocol.messages import (
-    ANY,
-    Drain,
-    Forget,
-    List,
-    NodeStats,
-    Pause,
-    Ping,
-    Rebalance,
-    Resume,
-    Stat,
-    Status,
-    Why,
-)
+from dws.protocol.messages import List
 from dws.protocol.names import (
+    Kinds,
     check_name,
     check_sendable,
 )
-from dws.protocol.namespace import Kinds
 from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.arguments import (
     LocalPath,
@@ -314,7 +301,7 @@ class ClientCalls(ClientState):
         with ExitStack() as held, IsWantedGuard(is_wanted) as guard:
             items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
             for item in items:
-                item.condition = (conditions or {}).get(item.name, ANY)
+                item.condition = (conditions or {}).get(item.name, messages.ANY)
                 if content_types:
                     item.content_type = checked_content_type(item.name, content_types.get(item.name))
                 item.content_type = item.content_type or content_type(item.name)
@@ -484,7 +471,7 @@ class ClientCalls(ClientState):
         modified = {name: path.stat().st_mtime for name, path in paths.items()}
         items = await items_of(self._runner, paths, held, has_expiry=has_expiry)
         for item in items:
-            item.condition = conditions.get(item.name, ANY)
+            item.condition = conditions.get(item.name, messages.ANY)
             item.content_type = content_type(item.name)
             item.modified = modified[item.name]
         return items
@@ -512,7 +499,7 @@ class ClientCalls(ClientState):
         unique = removal_order(dict.fromkeys(checked_names(names)))
         check_per_page(set(unique), conditions=conditions)
         for group in grouped(unique, BATCH_MAX_PAGES):
-            some = {name: (conditions or {}).get(name, ANY) for name in group}
+            some = {name: (conditions or {}).get(name, messages.ANY) for name in group}
             deadline = time.monotonic() + timeout_s
             operation = RemovePages(self._directory, deadline, self._runner.new_id, some, with_config)
             with IsWantedGuard(is_wanted) as guard:
@@ -548,13 +535,13 @@ class ClientCalls(ClientState):
                 stats += await self._runner.run_coalesced(self._runner.coalescer.stat, some, self.timeout_s)
             else:
                 check_sendable(some)
-                request = SimpleRequest(self._directory, self._deadline(), Stat(some))
+                request = SimpleRequest(self._directory, self._deadline(), messages.Stat(some))
                 stats += (await self._runner.result(request)).pages
         return stats
 
     async def status(self) -> messages.ClusterStatus:
         """Return the status of the cluster and its servers, as shown by `dws status`."""
-        status: messages.ClusterStatus = await self.internal.call(Status())
+        status: messages.ClusterStatus = await self.internal.call(messages.Status())
         if refusal := old_peer_refusal("the balancer", status.dws_version):
             raise refusal
         return status
@@ -566,25 +553,25 @@ class ClientCalls(ClientState):
         Refused or TooFewServers if the other servers cannot take over its pages. With `fewer_copies`, a page
         that was put with more copies than servers remain gets one copy on each.
         """
-        return await self._maintain(Drain(server, number, fewer_copies))
+        return await self._maintain(messages.Drain(server, number, fewer_copies))
 
     async def pause(self, server: str, number: int = 0, *, for_s: float = 600.0) -> messages.Maintained:
         """Announce `for_s` seconds of downtime of a web server, during which its copies are not replaced.
 
         `number` selects among servers with the same name. Raises Refused if the balancer rejects the request.
         """
-        return await self._maintain(Pause(server, number, for_s))
+        return await self._maintain(messages.Pause(server, number, for_s))
 
     async def resume(self, server: str, number: int = 0) -> messages.Maintained:
         """Return a server to normal service after `drain` or `pause`. Raises Refused if that is rejected."""
-        return await self._maintain(Resume(server, number))
+        return await self._maintain(messages.Resume(server, number))
 
     async def forget(self, server: str, number: int = 0, *, force: bool = False) -> messages.Maintained:
         """Permanently remove a dead web server, or an absent balancer, from the cluster.
 
         Raises Refused if that is unsafe. With `force`, a server is removed even if it has a page's last copy.
         """
-        return await self._maintain(Forget(server, number, force))
+        return await self._maintain(messages.Forget(server, number, force))
 
     async def forget_front_end(self, name: str) -> messages.Maintained:
         """Stop reporting the dead or stopped gateways and consoles that have this name or URL.
@@ -595,7 +582,7 @@ class ClientCalls(ClientState):
 
     async def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:
         """Start evening out the data stored per server, or `stop` doing so. `status` shows the progress."""
-        reply: messages.Rebalancing = await self.internal.call(Rebalance(stop))
+        reply: messages.Rebalancing = await self.internal.call(messages.Rebalance(stop))
         return reply.status
 
     async def _maintain(self, request: object) -> messages.Maintained:
@@ -605,7 +592,7 @@ class ClientCalls(ClientState):
     async def why(self, name: str) -> messages.Because:
         """Return which server a read of this page would use, and why. Raises NotFound."""
         check_sendable([name])
-        because: messages.Because = await self.internal.call(Why(name, self.place))
+        because: messages.Because = await self.internal.call(messages.Why(name, self.place))
         if not because.version:
             raise NotFound(f"no such file: {name}")
         return because
@@ -621,12 +608,12 @@ class ClientCalls(ClientState):
             same = [each for each, known in self._directory.servers.items() if known.name == server]
         if not same or (number and number not in same):
             raise NotFound(f"no web server named {server}{f' with number {number}' if number else ''}")
-        stats: messages.NodeStatsAre = await self.internal.call(NodeStats(top), number or max(same))
+        stats: messages.NodeStatsAre = await self.internal.call(messages.NodeStats(top), number or max(same))
         return stats
 
     async def ping(self) -> int:
         """Check that the balancer replies. Return a number that grows with each restart or failover."""
-        epoch: int = (await self.internal.call(Ping())).epoch
+        epoch: int = (await self.internal.call(messages.Ping())).epoch
         return epoch
 
     async def private_prefixes(self) -> tuple[str, ...]:

@@ -28,12 +28,21 @@ from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy import records, validation
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.authorities import choice_of, obstacle, offer_of
 from dws.tenancy.certificates import CertificateInfo, certificate_for, certificate_infos, uncertified
+from dws.tenancy.certification import (
+    ORDERS,
+    PREVIEW_BUDGET,
+    Order,
+    checked_options,
+    choice_of,
+    obstacle,
+    offer_of,
+    order_of,
+    orders_of,
+    server_address,
+)
 from dws.tenancy.config import ClusterConfig, wildcard_for
-from dws.tenancy.dns_providers import checked_options, server_address
-from dws.tenancy.orders import ORDERS, PREVIEW_BUDGET, Order, order_of, orders_of
-from dws.tenancy.preview_budget import PreviewBudget
+from dws.tenancy.previews import PreviewBudget
 from dws.tenancy.records import Domain, HostCertificate, SealedPair, Setting
 from dws.tenancy.records.certificates import BINDING_PAGE, DNS_PROVIDERS, AccountBinding, DnsProvider
 from patterns.address import is_ip

@@ -30,7 +30,7 @@ import zmq
 from dws.auth.keys import ClientKey
 from dws.client.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.protocol import messages
-from dws.protocol.namespace import Kinds
+from dws.protocol.names import Kinds
 from dws.sdk.calls import ClientCalls, ClientState
 from dws.sdk.inputs.arguments import (
     checked_key,

@@ -13,30 +13,28 @@ from typing import Any, Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.access.policy import has_ended
-from dws.access.principal import FrontEnd, Principal
+from dws.access.policy import FrontEnd, Principal, has_ended
 from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Consent, Hazard, require_accepted
 from dws.primitives.printable import shell_word
+from dws.protocol.addresses import is_reserved_host
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, ANY, ClusterStatus, SpaceUse, Versions, View
-from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
-from dws.protocol.namespace import FILES
-from dws.protocol.public_names import is_reserved_host
-from dws.routing.domains import checked_domain
+from dws.protocol.names import AUDIT_PREFIX, FILES, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.routing.review import rule_hazards
+from dws.routing.validation import checked_domain
 from dws.sdk.audited import RecordWrite, author_of, check_gateways_serve, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.password_review import covers_anything, follow_domain, with_passwords
+from dws.sdk.password_calls import covers_anything, follow_domain, with_passwords
 from dws.sdk.publication import action_removal_hazards, bucket_hazards, domain_hazards
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.authorities import check_certifiable
 from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.certification import check_certifiable
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import (
     NO_HISTORY,
@@ -46,9 +44,8 @@ from dws.tenancy.history import (
     folder_of,
     history_of,
 )
-from dws.tenancy.preview_hosts import check_preview_domain
-from dws.tenancy.proxies import host_ids
-from dws.tenancy.proxy_domains import check_names_free, check_no_upstream
+from dws.tenancy.previews import check_preview_domain
+from dws.tenancy.proxies import check_names_free, check_no_upstream, host_ids
 from dws.tenancy.records import ENABLED, ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
 from dws.tenancy.records.domains import AUTO, RULE_PARTS, Rule
@@ -768,8 +765,7 @@ async def sealed_credentials(
             "access keys need a cluster with keys, and a client with its admin key (--keys or --key)."
             " A cluster without keys checks no credentials"
         )
-    from dws.auth.access_keys import new_credentials
-    from dws.auth.sealing import seal
+    from dws.auth.sealing import new_credentials, seal
 
     key_id, secret = imported or new_credentials()
     validation.check_credentials(key_id, secret)

@@ -32,8 +32,7 @@ from dws.protocol.messages import (
     Versions,
     View,
 )
-from dws.protocol.names import check_name, format_version
-from dws.protocol.namespace import Kinds
+from dws.protocol.names import Kinds, check_name, format_version
 from dws.runtime.spill import SpilledList
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
@@ -303,7 +302,7 @@ async def run_purge(
         await client.internal.sibling(VersionCalls).revise(steps, bypass_governance=bypass_governance)
         if not done:
             # Only now is it certain that this client may purge.
-            entry = AuditEntry(time.time(), by, PURGE_ACTION, target, f"{counted(len(purged), 'version')}")
+            entry = AuditEntry(time.time(), by, PURGE_ACTION, target, counted(len(purged), "version"))
             await log_if_possible(client, entry, report.warnings.append)
         done += len(steps)
         if on_progress is not None:

@@ -16,8 +16,14 @@ from dws.client.tunnel import Identity
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, FolderUsage, List, Listing, PageStat, Record, Usage
-from dws.protocol.names import CONFIG_PREFIX, RESERVATIONS_PREFIX, S3_BUCKETS, reserved_app_prefix
-from dws.protocol.namespace import ALL_KINDS, Kinds
+from dws.protocol.names import (
+    ALL_KINDS,
+    CONFIG_PREFIX,
+    RESERVATIONS_PREFIX,
+    S3_BUCKETS,
+    Kinds,
+    reserved_app_prefix,
+)
 from dws.sdk.inputs.arguments import check_listing
 from dws.sdk.transport.dispatcher import Dispatcher
 from dws.sdk.transport.pager import Pager

@@ -5,7 +5,7 @@ from typing import Any
 
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Versions
-from dws.protocol.namespace import ALL_KINDS, Kinds
+from dws.protocol.names import ALL_KINDS, Kinds
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import check_listing, checked_kinds
 from dws.sdk.transport.pager import OnSkip, Pager, VersionPager

@@ -11,19 +11,18 @@ from dws.hazards import Consent, require_accepted
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
-from dws.routing.domains import checked_domain
+from dws.routing.validation import checked_domain
 from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
 from dws.sdk.config_calls import check_same_certificate, check_unreserved
-from dws.sdk.password_review import follow_domain
+from dws.sdk.password_calls import follow_domain
 from dws.sdk.publication import proxy_removal_hazards, root_proxy_hazards
 from dws.sdk.site_calls import SiteCalls
 from dws.tenancy import proxies
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.authorities import check_certifiable
+from dws.tenancy.certification import check_certifiable
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import shown_prefix
-from dws.tenancy.proxies import HeaderRules
-from dws.tenancy.proxy_domains import domain_for
+from dws.tenancy.proxies import HeaderRules, domain_for
 from dws.tenancy.proxy_health import ProxyInfo, proxy_info
 from dws.tenancy.records import DOMAINS, PROXIES, Proxy, ProxyUpstream, Setting, page_of
 from dws.tenancy.records.proxies import HIDDEN

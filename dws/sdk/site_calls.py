@@ -15,6 +15,8 @@ from dws.errors import DwsError, IntegrityError, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import DEAD, SUSPECT, Listing, NodeStats, NodeStatsAre, Traffic
 from dws.protocol.names import (
+    OBJECTS,
+    RELEASES,
     RELEASES_FOLDER,
     checked_site,
     folders_above,
@@ -22,7 +24,6 @@ from dws.protocol.names import (
     name_error,
     site_of,
 )
-from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.releases import Release, SiteState, read_state, state_name
 from dws.protocol.traffic import DAY_S, DAYS, INTERVAL_S, INTERVALS, TrafficInterval, by_period, traffic_query
 from dws.sdk.calls import ClientCalls

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from dws.primitives.units import is_plain_number, parse_period
 
 if TYPE_CHECKING:
-    from dws.tenancy.records.backup_schedule import DailyTime
+    from dws.tenancy.records.backups import DailyTime
 
 _TICK: Final = timedelta(microseconds=1)
 _EXAMPLES: Final = "10min, '2h ago', 18:00, 'yesterday 18:00' or '2026-12-24 18:00 UTC'"
@@ -46,7 +46,7 @@ def parse_moment(text: str, now: float) -> float:
 
 def parse_daily_time(text: str, now: float) -> "DailyTime":
     """Parse a time of day, which is in UTC unless a zone follows. Raise ValueError with the cause."""
-    from dws.tenancy.records.backup_schedule import DailyTime  # imported late, to keep `dws ls --help` fast
+    from dws.tenancy.records.backups import DailyTime  # imported late, to keep `dws ls --help` fast
 
     match = re.fullmatch(_CALENDAR, " ".join(text.split()))
     if not match or not match["hour"] or match["day"] or int(match["second"] or 0):

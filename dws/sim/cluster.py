@@ -12,7 +12,7 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Final
 
-from dws.balancer.core.effects import Rebuilt
+from dws.balancer.core.events import Rebuilt
 from dws.balancer.ha.log import CLUSTER, LOG, decode_entry, decode_log_identity, next_step
 from dws.balancer.rebuild import Rebuild
 from dws.catalog.tables import DamagedCatalog
@@ -26,8 +26,7 @@ from dws.sim.environment.topology import Topology
 from dws.sim.environment.wall_clock import true_time
 from dws.sim.processes.app_node import SimAppNode
 from dws.sim.processes.balancer_node import SimBalancerNode
-from dws.sim.processes.client_node import ClientNode, ProgramNode
-from dws.sim.processes.holder_node import LeaseHolderNode
+from dws.sim.processes.client_node import ClientNode, LeaseHolderNode, ProgramNode
 from dws.sim.processes.nodes import Node
 from dws.sim.processes.peer_node import PeerNode
 from dws.sim.processes.server_node import ServerNode

@@ -20,28 +20,8 @@ from dws.balancer.balancer import Balancer
 from dws.errors import ConfigError
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Locate
-from dws.recording.frames import (
-    BALANCER_EVENTS,
-    FAILURE_REPORT,
-    FRAME_MAX_BYTES,
-    PREFIX,
-    READS,
-    STABLE_PROPERTIES,
-    VERSION,
-    WEBSERVER_EVENTS,
-    BalancerStart,
-    BookChanges,
-    ChecksumChain,
-    DataPlaneChanges,
-    EndFrame,
-    EventFrame,
-    Frame,
-    LoadChanges,
-    Records,
-    WebServerStart,
-    decode_frame,
-    digest_of,
-)
+from dws.recording import frames
+from dws.recording.frames import STABLE_PROPERTIES, VERSION, BalancerStart, LoadChanges
 from dws.stores.interface import CatalogEntry
 from dws.webserver.webserver import WebServer
 
@@ -101,9 +81,9 @@ class _Reads:
         decoded = msgspec.msgpack.decode(value)
         if name in STABLE_PROPERTIES:
             if decoded is not None:
-                self._steady[name] = READS[name](bytes(value))
+                self._steady[name] = frames.READS[name](bytes(value))
             return self._steady[name]
-        return READS[name](bytes(value))
+        return frames.READS[name](bytes(value))
 
     def check(self) -> None:
         if self._due:
@@ -118,7 +98,7 @@ class _ReplayStore:
         self._reads = reads
 
     def __getattr__(self, name: str) -> Any:
-        if name not in READS:
+        if name not in frames.READS:
             raise AttributeError(name)
         return self._reads.next(name) if name in STABLE_PROPERTIES else lambda *_: self._reads.next(name)
 
@@ -138,24 +118,24 @@ class Player:
             first = next(self._frames, None)
         except ReplayMismatch as error:
             raise ConfigError(f"not a node recording: {error}") from None
-        if not isinstance(first, BalancerStart | WebServerStart):
+        if not isinstance(first, BalancerStart | frames.WebServerStart):
             raise ConfigError("not a node recording: the start frame is missing")
         if first.version != VERSION:
             raise ConfigError(f"unsupported recording version {first.version}; expected version {VERSION}")
-        self.start: BalancerStart | WebServerStart = first
+        self.start: BalancerStart | frames.WebServerStart = first
         self.machine: Balancer | WebServer
-        self._changes: DataPlaneChanges
-        self._shapes = BALANCER_EVENTS if isinstance(first, BalancerStart) else WEBSERVER_EVENTS
+        self._changes: frames.DataPlaneChanges
+        self._shapes = frames.BALANCER_EVENTS if isinstance(first, BalancerStart) else frames.WEBSERVER_EVENTS
 
     def __iter__(self) -> Iterator[ReplayStep]:
         verdict = self.verdict
         try:
             self._initialize()
             for frame in self._frames:
-                if isinstance(frame, EndFrame):
+                if isinstance(frame, frames.EndFrame):
                     verdict.end = frame.reason
                     return
-                if not isinstance(frame, EventFrame):
+                if not isinstance(frame, frames.EventFrame):
                     raise ReplayMismatch(f"expected an event in the recording, got {type(frame).__name__}")
                 verdict.number += 1
                 yield self._step(frame)
@@ -170,7 +150,7 @@ class Player:
     def _initialize(self) -> None:
         records: list[CatalogEntry] = []
         for frame in self._frames:
-            if isinstance(frame, EventFrame) and not frame.kind:
+            if isinstance(frame, frames.EventFrame) and not frame.kind:
                 self._reads.prepare(frame.reads)
                 try:
                     self.machine = self._machine(self.start, records)
@@ -179,16 +159,16 @@ class Player:
                     raise ReplayMismatch(text) from error
                 self._reads.check()
                 break
-            if not isinstance(frame, Records):
+            if not isinstance(frame, frames.Records):
                 raise ReplayMismatch("the recording lacks the frame that initializes the state machine")
             records += [*frame.records, *frame.revisions]
         else:
             raise ReplayMismatch("the recording ends before the state machine was created")
         machine = self.machine
-        self._changes = LoadChanges(machine) if isinstance(machine, Balancer) else BookChanges(machine)
+        self._changes = LoadChanges(machine) if isinstance(machine, Balancer) else frames.BookChanges(machine)
 
     def _machine(
-        self, start: BalancerStart | WebServerStart, records: list[CatalogEntry]
+        self, start: BalancerStart | frames.WebServerStart, records: list[CatalogEntry]
     ) -> Balancer | WebServer:
         reads = self._reads
         if isinstance(start, BalancerStart):
@@ -199,7 +179,7 @@ class Player:
         store: Any = _ReplayStore(reads)
         return WebServer(start.name, store, start.endpoints, start.config, start.now, start.balancers)
 
-    def _step(self, frame: EventFrame) -> ReplayStep:
+    def _step(self, frame: frames.EventFrame) -> ReplayStep:
         verdict = self.verdict
         self._reads.prepare(frame.reads)
         event, effects, raised = self._handle(frame)
@@ -217,7 +197,7 @@ class Player:
         self._tags += [tag for tag in tags if tag is not None]
         return step
 
-    def _handle(self, frame: EventFrame) -> tuple[Any, Effects, str]:
+    def _handle(self, frame: frames.EventFrame) -> tuple[Any, Effects, str]:
         """Replay one recorded event on the node. Return (event, node's outputs, exception text or "")."""
         try:
             event = self._event(frame)
@@ -236,8 +216,8 @@ class Player:
             # Any exception is acceptable here, as long as it matches the recorded one.
             return event, [], f"{type(error).__name__}: {error}"
 
-    def _event(self, frame: EventFrame) -> Any:
-        if frame.kind == FAILURE_REPORT and isinstance(self.machine, Balancer):
+    def _event(self, frame: frames.EventFrame) -> Any:
+        if frame.kind == frames.FAILURE_REPORT and isinstance(self.machine, Balancer):
             return Locate([], avoid=_decode_list(frame.fields[0]))
         shape = self._shapes.get(frame.kind)
         if shape is None or not shape.needed <= len(frame.fields) <= len(shape.names):
@@ -250,23 +230,23 @@ class Player:
             values[index] = self._tags[values[index] - 1]
         return shape.make(*values)
 
-    def _compare(self, frame: EventFrame, effects: Effects) -> None:
+    def _compare(self, frame: frames.EventFrame, effects: Effects) -> None:
         self._reads.check()
-        if (len(effects), digest_of(effects)) != (frame.effects, frame.digest):
+        if (len(effects), frames.digest_of(effects)) != (frame.effects, frame.digest):
             did = ", ".join(type(effect).__name__ for effect in effects) or "none"
             text = f"a {frame.kind} event had {frame.effects} recorded effects (state machine outputs)"
             raise ReplayMismatch(f"{text}, but the replay produced different effects: {did}")
 
 
-def _frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
+def _frames(read: Callable[[int], bytes]) -> Iterator[frames.Frame]:
     """Yield a recording's frames, except a truncated last one. Raise ReplayMismatch if one is corrupt."""
-    chain = ChecksumChain()
+    chain = frames.ChecksumChain()
     while True:
-        prefix = read(PREFIX.size)
-        if len(prefix) < PREFIX.size:
+        prefix = read(frames.PREFIX.size)
+        if len(prefix) < frames.PREFIX.size:
             return
-        length, checksum = PREFIX.unpack(prefix)
-        if length > FRAME_MAX_BYTES:
+        length, checksum = frames.PREFIX.unpack(prefix)
+        if length > frames.FRAME_MAX_BYTES:
             raise ReplayMismatch(f"the recording is damaged: a frame of {length:,} bytes is too large")
         body = read(length)
         if len(body) < length:
@@ -274,7 +254,7 @@ def _frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
         if chain.next(body) != checksum:
             raise ReplayMismatch("the recording is damaged or was modified: checksum mismatch")
         try:
-            frame: Frame = decode_frame(body)
+            frame: frames.Frame = frames.decode_frame(body)
         except _DECODE_ERRORS as error:
             raise ReplayMismatch(f"the recording is damaged: {error}") from None
         yield frame

@@ -14,21 +14,8 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.balancer.balancer import Balancer
-from dws.protocol.messages import (
-    Applied,
-    Copy,
-    Drop,
-    Fetch,
-    Hello,
-    Located,
-    Outcome,
-    Read,
-    Record,
-    Reserved,
-    Welcome,
-    decode_job,
-    decode_page_request,
-)
+from dws.protocol import messages
+from dws.protocol.messages import Copy
 from dws.protocol.names import epoch_of
 from dws.sim.consistency.history import check as check_history
 from dws.sim.consistency.operations import HistoryOp
@@ -174,7 +161,7 @@ class Oracle(SimObserver):
         """The last copy or delete job that each web server accepted, to check that jobs run in order. Each
         value is ((balancer's start count, id of the server's current start), job number)."""
         self._transfers: dict[str, None] = {}
-        self._hello: Hello
+        self._hello: messages.Hello
         """The last registration request that the balancer received from a web server."""
 
     def attach(self, world: World) -> None:
@@ -237,7 +224,7 @@ class Oracle(SimObserver):
         for name in changed if call is None or call.kind == REVISE else call.names:
             self._last_on[name] = self._submitted
 
-    def _has(self, disk: Any, record: Record) -> bool:
+    def _has(self, disk: Any, record: messages.Record) -> bool:
         # A quarantined replica still counts: the server acknowledged it, and the balancer may not know yet.
         key = record.name, record.version
         held = disk.held.get(key) or disk.aside.get(key)
@@ -311,29 +298,29 @@ class Oracle(SimObserver):
         require(owner == batch, "version-reused", text)
 
     def heard(self, message: Any) -> None:
-        if isinstance(message, Hello):
+        if isinstance(message, messages.Hello):
             self._hello = message
 
     def told(self, node: str, message: Any) -> None:
         if self._is_catalog_old:
-            if isinstance(message, Welcome):
+            if isinstance(message, messages.Welcome):
                 self._check_welcome(self._hello)
             return
         match message:
-            case Located():
+            case messages.Located():
                 self._metadata.check_located(message)
-            case Outcome(state="visible"):
+            case messages.Outcome(state="visible"):
                 text = f"a put of version {message.version} was acknowledged before it was durable"
                 require(message.version in self._durable, "acknowledged", text)
-            case Reserved(primary=primary) if primary is not None:
+            case messages.Reserved(primary=primary) if primary is not None:
                 epoch = epoch_of(message.version)
                 current = self._world.catalog.epoch
                 text = f"new page version {message.version} lacks the balancer's start counter, {current}"
                 require(epoch == current, "version-reused", text)
-            case Applied() | Welcome():
+            case messages.Applied() | messages.Welcome():
                 self._metadata.check_server_views()
 
-    def _check_welcome(self, hello: Hello) -> None:
+    def _check_welcome(self, hello: messages.Hello) -> None:
         """Check that a balancer on an outdated catalog refuses a web server that reports a newer catalog.
 
         A long-delayed registration may be accepted, because it may have been sent before the server knew
@@ -344,7 +331,7 @@ class Oracle(SimObserver):
         text = f"a balancer with an outdated catalog accepted {hello.name}, which reported newer state"
         require(knows and hello.decision <= catalog.decision, "wrong-catalog", text)
 
-    def ordered(self, balancer: SimBalancerNode, server: ServerNode, job: Drop | Copy) -> None:
+    def ordered(self, balancer: SimBalancerNode, server: ServerNode, job: messages.Drop | Copy) -> None:
         if isinstance(job, Copy):
             return
         text = f"a balancer with an outdated catalog sent a delete job to {server.server_name}"
@@ -395,7 +382,7 @@ class Oracle(SimObserver):
                     is_safe = not self._world.is_stored(*key) or self._world.good_copies(key) > 0
                     require(is_safe, "last-copy", f"{server.server_name} gave up {key} after read errors")
 
-    def _check_stored(self, server: ServerNode, record: Record) -> None:
+    def _check_stored(self, server: ServerNode, record: messages.Record) -> None:
         key = record.name, record.version
         self._claim_version(record.version, record.batch)
         held = server.disk.held.get(key)
@@ -416,7 +403,7 @@ class Oracle(SimObserver):
         text = f"{server.server_name} accepted job {number} out of order, after job {passed}"
         require(previous != (epoch, incarnation) or number > passed, "stale-job", text)
         self._passed[server] = ((epoch, incarnation), number)
-        job = decode_job(frame[HEADER_BYTES:])
+        job = messages.decode_job(frame[HEADER_BYTES:])
         own = isinstance(job, Copy) and job.source.incarnation == identity.incarnation
         require(not own, "twice", f"{server.server_name} received a job to copy a page from itself")
 
@@ -618,7 +605,7 @@ class DuplicateReadChecker:
 
     def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
         """Raise BrokenInvariant if a node repeats a read request while the first reply is still arriving."""
-        if not isinstance(_decoded(body), Read | Fetch):
+        if not isinstance(_decoded(body), messages.Read | messages.Fetch):
             return
         key = node, asker, endpoint, body
         before, sent_at = self._requests.get(key, (0, 0.0))
@@ -646,6 +633,6 @@ def _changes_pages(decision: Decision) -> bool:
 
 def _decoded(body: bytes) -> object:
     try:
-        return decode_page_request(body)
+        return messages.decode_page_request(body)
     except msgspec.MsgspecError:
         return None  # the request is addressed to a balancer

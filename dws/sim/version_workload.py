@@ -18,8 +18,7 @@ from dws.sim.cluster import Cluster
 from dws.sim.environment.buckets import bucket_of, page_names
 from dws.sim.environment.observer import LIST_VERSIONS, PUT, READ_VERSION, REVISE, ClientCall
 from dws.sim.environment.wall_clock import true_time
-from dws.sim.processes.client_node import ClientNode
-from dws.sim.processes.holder_node import LeaseHolderNode, VersionVisit
+from dws.sim.processes.client_node import ClientNode, LeaseHolderNode, VersionVisit
 from dws.sim.workload import SimulatedSource, Workload
 from dws.tenancy.records import extra_of, page_of
 

@@ -9,7 +9,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.client.batching.caller import Caller
-from dws.client.batching.ticketed_put import TicketedPut
+from dws.client.batching.shared_put import TicketedPut
 from dws.client.download import ReadPages
 from dws.client.operation import Operation
 from dws.client.operation import SimpleRequest as Request
@@ -49,8 +49,7 @@ from dws.sim.environment.observer import (
     UNKNOWN,
     ClientCall,
 )  # fmt: skip
-from dws.sim.processes.client_node import ClientNode
-from dws.sim.processes.holder_node import LeaseHolderNode, Visit
+from dws.sim.processes.client_node import ClientNode, LeaseHolderNode, Visit
 from dws.stores.interface import Decision
 
 _KINDS: Final = (PUT, REMOVE, GET, STREAM, ASK)

@@ -22,12 +22,12 @@ import lmdb
 
 from dws.errors import DwsError
 from dws.protocol.limits import MIB
-from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import (
     OUT_OF_SPACE,
     SyncFailed,
     allocate,
     free_disk_bytes,
+    installation_lock,
     lock_file_of,
     sync_directory,
 )

@@ -1,19 +1,28 @@
-"""The rules for adding and removing the groups of an app, and for which processes may serve them.
+"""The groups of an app: adding and removing them, who may serve them, and which one owns an account.
 
 A group owns the data of its accounts, and each change to the list of groups moves accounts. The list is
 therefore a configuration record, which does not depend on the processes that happen to run.
+
+Every gateway and every app process must find the same account for a request, and the same owner for it, in
+every release. A change to either rule would move accounts away from their data.
 """
 
 import re
 import shlex
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote_to_bytes
 
 from msgspec.structs import replace
 
-from dws.errors import NotConfigured, Refused
+from dws.errors import BadRequest, NotConfigured, Refused
+from dws.protocol.messages import AppRequest
 from dws.tenancy.records import AppGroups
 from dws.tenancy.records.app_groups import command_for, groups_in_use
+
+if TYPE_CHECKING:
+    from patterns.rendezvous import Rendezvous
 
 #: With these limits, a record fits in a page's user metadata.
 GROUPS_MAX: Final = 64
@@ -90,3 +99,58 @@ def without_groups(app: AppGroups, names: set[str], now: float) -> AppGroups:
     if groups := tuple(it for it in app.groups if it not in names):
         return replace(app, groups=groups, removed=(*app.removed, *sorted(names))[-_REMOVED_MAX:])
     return AppGroups(app.prefix, removed_at=now)
+
+
+_TOKEN: Final = r"[\w!#$%&'*+.^`|~-]{1,100}"
+_NAME_PATTERNS: Final = {"header": _TOKEN, "cookie": _TOKEN, "query": r"[\w.:$~\[\]-]{1,100}"}
+
+
+def checked_hash_by(text: str) -> str:
+    """Normalize `header:NAME`, `cookie:NAME` or `query:NAME`. Raise ValueError for anything else."""
+    source, _, name = (part.strip() for part in text.partition(":"))
+    source = source.lower()
+    if source not in _NAME_PATTERNS or not re.fullmatch(_NAME_PATTERNS[source], name, re.ASCII):
+        raise ValueError(
+            f"expected header:NAME, cookie:NAME or query:NAME, such as header:X-Account, got {text[:80]!r}"
+        )
+    return f"{source}:{name.lower() if source == 'header' else name}"
+
+
+def group_of(request: AppRequest, hash_by: str, groups: tuple[str, ...]) -> str:
+    """Return the group that owns a request's account, or "" if the request names no account.
+
+    Raises BadRequest if it names accounts of several groups, because an app might act on any of them.
+    """
+    owners = (owner_of(account, groups) for account in set(_accounts(request, hash_by)) if account)
+    first = next(owners, "")
+    if any(other != first for other in owners):
+        raise BadRequest(f"the request has conflicting values for {hash_by}; send only one")
+    return first
+
+
+def owner_of(account: bytes, groups: tuple[str, ...]) -> str:
+    return _rendezvous(groups).owner(account)
+
+
+@lru_cache(maxsize=256)
+def _rendezvous(groups: tuple[str, ...]) -> "Rendezvous":
+    # Imported on demand, because hashlib would load OpenSSL into every node.
+    from patterns.rendezvous import Rendezvous
+
+    return Rendezvous(dict.fromkeys(groups, 1.0))
+
+
+def _accounts(request: AppRequest, hash_by: str) -> Iterable[bytes]:
+    source, _, name = hash_by.partition(":")
+    if source == "header":
+        return _header_values(request, name)
+    wanted = name.encode()
+    if source == "cookie":
+        pairs = (it.partition(b"=") for it in b";".join(_header_values(request, "cookie")).split(b";"))
+        return (unquote_to_bytes(it.strip().strip(b'"')) for key, _, it in pairs if key.strip() == wanted)
+    fields = (it.partition(b"=") for it in request.query.encode("latin-1").replace(b"+", b" ").split(b"&"))
+    return (unquote_to_bytes(value) for key, _, value in fields if unquote_to_bytes(key) == wanted)
+
+
+def _header_values(request: AppRequest, name: str) -> Iterator[bytes]:
+    return (value.encode("latin-1").strip() for key, value in request.headers if key == name)

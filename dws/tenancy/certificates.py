@@ -8,12 +8,22 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.primitives.printable import shell_word
+from dws.protocol.addresses import is_local_name
 from dws.protocol.limits import CERTIFICATE_WARNING_S
 from dws.protocol.messages import HttpsOffer
-from dws.protocol.public_names import is_local_name
-from dws.tenancy.authorities import choice_of, is_private_name, obstacle, source_of, use_internal
+from dws.tenancy.certification import (
+    ACCOUNT_DEACTIVATED,
+    ACCOUNT_REJECTED,
+    DNS_NOT_UPDATED,
+    DNS_REFUSED,
+    Order,
+    choice_of,
+    is_private_name,
+    obstacle,
+    source_of,
+    use_internal,
+)
 from dws.tenancy.config import ClusterConfig, wildcard_for
-from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, DNS_NOT_UPDATED, DNS_REFUSED, Order
 from dws.tenancy.records import HostCertificate
 from dws.tenancy.records.certificates import certificate_view
 from dws.tenancy.records.domains import ACME, CONSOLE_DOMAIN, INTERNAL, OFF

@@ -20,7 +20,7 @@ from dws.tenancy.records import (
     extra_of,
     page_of,
 )
-from dws.tenancy.records.backup_schedule import REQUEST_PAGE
+from dws.tenancy.records.backups import REQUEST_PAGE
 from dws.tenancy.records.opaque import BACKUP_DEFAULTS
 from dws.tenancy.records.registry import record_kind
 

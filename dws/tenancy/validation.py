@@ -16,8 +16,8 @@ from dws.errors import BadName, BadRequest
 from dws.protocol.addresses import idna_name
 from dws.protocol.names import normalize_prefix, setting_error
 from dws.tenancy.records import ROOT, AccessKey, CorsRule
+from dws.tenancy.records.access_keys import Restriction, Right
 from dws.tenancy.records.domains import AUTO, CERTIFICATE_SOURCES
-from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.upstreams import parse_upstream
 from patterns.address import bracketed, is_ipv6, plain_host
 

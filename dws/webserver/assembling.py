@@ -29,29 +29,15 @@ from dws.errors import (
     Unavailable,
     Unreachable,
 )
+from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Purpose
 from dws.protocol.limits import CHUNK_BYTES
-from dws.protocol.messages import (
-    Assemble,
-    Assembled,
-    AssemblePart,
-    Error,
-    Locate,
-    Located,
-    MalformedMessage,
-    Relayed,
-    RelayReply,
-    Span,
-    Stage,
-    StagePart,
-    decode_balancer_reply,
-    encode,
-)
+from dws.protocol.messages import RelayReply
 from dws.protocol.names import format_version
 from dws.protocol.roles import NODE
 from dws.stores.interface import OpResult, PageStore
-from dws.webserver.effects import Report, Write, discard
+from dws.webserver.events import Report, Write, discard
 from dws.webserver.span_reading import Piece, SpanLoad, SpanOrigin, SpanQuestion, SpanReading
 from dws.webserver.staging import Linking, Staging, Uploads, error_reply, linking_to
 from patterns.line import Line
@@ -93,7 +79,7 @@ class _Assembly:
     """
 
     def __init__(
-        self, key: int, peer: bytes, request: Assemble, staging: Staging, reading: SpanReading,
+        self, key: int, peer: bytes, request: messages.Assemble, staging: Staging, reading: SpanReading,
         effects: Effects,
     ) -> None:  # fmt: skip
         self.key = key
@@ -106,19 +92,19 @@ class _Assembly:
         self.has_progress = False
         """True if more data was fetched or written since the last reply to the client."""
         self.unwritten_bytes = 0
-        self.result: Assembled | Error | None = None
+        self.result: messages.Assembled | messages.Error | None = None
         self._peer = peer
         self._staging = staging
         self._effects = effects
-        self._links: dict[int, tuple[Linking, SpanOrigin, AssemblePart]] = {}
+        self._links: dict[int, tuple[Linking, SpanOrigin, messages.AssemblePart]] = {}
         self.unlocated = [part for part in request.parts if self._is_unfinished(part)]
 
-    def _is_unfinished(self, part: AssemblePart) -> bool:
+    def _is_unfinished(self, part: messages.AssemblePart) -> bool:
         """Return True if this range of a source page is not yet fully copied into the new page. An empty
         range always counts as unfinished, so that the existence of its source page is still checked."""
         return not part.span.size or self._staged_bytes(part) < part.span.size
 
-    def _staged_bytes(self, part: AssemblePart) -> int:
+    def _staged_bytes(self, part: messages.AssemblePart) -> int:
         return min(part.span.size, max(0, self._staging.have(self.request.batch, part.page) - part.offset))
 
     def begin(self, sources: list[SpanOrigin], store: PageStore) -> None:
@@ -164,17 +150,17 @@ class _Assembly:
                 raise NotHeld("the upload was cancelled and begun again while byte ranges were being copied")
             pages = dict.fromkeys(part.page for part in request.parts)
             digests = [(page, self._staging.digest(request.batch, page)) for page in pages]
-            self.end(Assembled(self._done_bytes(), digests))
+            self.end(messages.Assembled(self._done_bytes(), digests))
 
     def _stage(self, piece: Piece, now: float) -> None:
         request, page, offset, length = self.request, piece.page, piece.offset, len(piece.data)
         if self._staging.have(request.batch, page) != offset:
             raise NotHeld("a byte range to copy does not start where the new file's data so far ends")
         first = min(length, CHUNK_BYTES - offset % CHUNK_BYTES)
-        parts = [StagePart(page, offset, first)]
+        parts = [messages.StagePart(page, offset, first)]
         if first < length:
-            parts.append(StagePart(page, offset + first, length - first))
-        stage = Stage(request.batch, request.version, request.incarnation, parts)
+            parts.append(messages.StagePart(page, offset + first, length - first))
+        stage = messages.Stage(request.batch, request.version, request.incarnation, parts)
         # Copy a partial chunk, because a view would keep the whole chunk in memory until it is written.
         data = piece.data if length == piece.cost_bytes else memoryview(bytes(piece.data))
         _, _, writes = self._staging.stage(self._peer, stage, data, now, piece.chunk_digest)
@@ -208,11 +194,11 @@ class _Assembly:
         if self.token is None:
             return
         waiting = error_reply(TryAgain.code, "still waiting for data from the source files")
-        progress = Assembled(self._done_bytes()) if self.has_progress else waiting
+        progress = messages.Assembled(self._done_bytes()) if self.has_progress else waiting
         self._effects.append(Answer(self.token, self.result or progress))
         self.token, self.has_progress = None, False
 
-    def end(self, result: Assembled | Error) -> None:
+    def end(self, result: messages.Assembled | messages.Error) -> None:
         self.result = self.result or result
         self.work_at = inf
         self.reading.cancel()
@@ -242,7 +228,7 @@ class Assemblies:
         self._keys = itertools.count(1)
         self._effects: Effects = []
 
-    def assemble(self, peer: bytes, token: int, request: Assemble, now: float) -> Effects:
+    def assemble(self, peer: bytes, token: int, request: messages.Assemble, now: float) -> Effects:
         try:
             self._uploads.fence(request.version, request.incarnation)
             assembly = self._assembly(peer, request, now)
@@ -253,7 +239,7 @@ class Assemblies:
             assembly.token, assembly.asked_at = token, now
         return self._collect()
 
-    def _assembly(self, peer: bytes, request: Assemble, now: float) -> _Assembly:
+    def _assembly(self, peer: bytes, request: messages.Assemble, now: float) -> _Assembly:
         """Find or start the server-side copy that this request asks for. Abort any different copy into the
         same upload."""
         _check_parts(request.parts)
@@ -271,7 +257,7 @@ class Assemblies:
         assembly.work_at = now
         if assembly.unlocated:
             spans = [part.span for part in assembly.unlocated]
-            locate = Locate(
+            locate = messages.Locate(
                 [it.name for it in spans], place=self._place, versions=[it.version for it in spans]
             )
             self._effects.append(look_up(locate, SourcesLookup(key), self._leader()))
@@ -376,7 +362,7 @@ def _ending_on_error(assembly: _Assembly) -> Iterator[None]:
         assembly.end(error_reply(error.code, str(error)))
 
 
-def _check_parts(parts: list[AssemblePart]) -> None:
+def _check_parts(parts: list[messages.AssemblePart]) -> None:
     if any(part.span.size < 0 or (part.alone and part.offset) for part in parts):
         raise BadRequest("a byte range to copy ends before it starts, or fills a file but not from offset 0")
     for before, part in itertools.pairwise(parts):
@@ -385,27 +371,27 @@ def _check_parts(parts: list[AssemblePart]) -> None:
             raise BadRequest("byte ranges to copy must be ordered by target file, with no gaps or overlaps")
 
 
-def look_up(locate: Locate, tag: Purpose, leader: int) -> Report:
+def look_up(locate: messages.Locate, tag: Purpose, leader: int) -> Report:
     """Return the instruction to send a web server's own lookup to the balancer."""
-    return Report(Relayed(encode(locate), NODE), tag, _LOOKUP_S, leader)
+    return Report(messages.Relayed(messages.encode(locate), NODE), tag, _LOOKUP_S, leader)
 
 
-def located_in(reply: Any, names: int) -> Located:
+def located_in(reply: Any, names: int) -> messages.Located:
     """Return the result of `look_up` for this many names. Raises DwsError."""
     if reply is None:
         raise Unreachable("the balancer did not respond when a web server looked up the files to copy from")
     try:
-        answer = decode_balancer_reply(reply.reply) if isinstance(reply, RelayReply) else reply
-    except MalformedMessage as error:
+        answer = messages.decode_balancer_reply(reply.reply) if isinstance(reply, RelayReply) else reply
+    except messages.MalformedMessage as error:
         raise BadRequest(f"the balancer's reply to a lookup is malformed: {error}") from None
-    if isinstance(answer, Error):
+    if isinstance(answer, messages.Error):
         raise TryAgain(answer.text) if answer.retry_s else answer.exception()
-    if not isinstance(answer, Located) or len(answer.pages) != names:
+    if not isinstance(answer, messages.Located) or len(answer.pages) != names:
         raise BadRequest("the balancer sent an unexpected reply to a lookup")
     return answer
 
 
-def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[SpanOrigin]:
+def _sources(spans: list[messages.Span], located: messages.Located, own_incarnation: int) -> list[SpanOrigin]:
     others = {each.number: each for each in located.servers or () if each.incarnation != own_incarnation}
     coming = {later.index for later in located.later if later.retry_s}
     sources = []

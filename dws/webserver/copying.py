@@ -31,7 +31,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.page_reading import PageReading, WrongBytes
 from dws.stores.interface import Blob, OpResult, PageStore, StoreBatch, WriteStaged
-from dws.webserver.effects import AskPeer, Report, Write, discard
+from dws.webserver.events import AskPeer, Report, Write, discard
 from dws.webserver.registration import REPORT_TIMEOUT_S
 from dws.webserver.staging import Linking, linking_to
 from patterns.line import Line, Share

@@ -12,7 +12,7 @@ from dws.protocol.effects import Answer, Effects, Purpose
 from dws.protocol.limits import VERIFY_MAX_BYTES
 from dws.protocol.messages import Error, Record, Verified, Verify
 from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, PageStore
-from dws.webserver.effects import Inspect, Write
+from dws.webserver.events import Inspect, Write
 from dws.webserver.readback import Job, Key, Pieces, Readback, Scrubber, parts_of
 from dws.webserver.suspect_pages import SuspectCheck, SuspectPages
 

@@ -20,7 +20,7 @@ from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import LEVEL
 from dws.protocol.messages import Applied, Change, Error, Hello, Stored, Welcome
 from dws.stores.interface import OpResult, PageStore, Remember
-from dws.webserver.effects import Report, Write
+from dws.webserver.events import Report, Write
 from patterns.snapshot import Feed
 
 REPORT_TIMEOUT_S: Final = 2.0

@@ -21,7 +21,7 @@ from dws.protocol.messages import AssemblePart, DigestList, Digests, Doubt, Read
 from dws.protocol.names import MULTIPART_PARTS
 from dws.protocol.page_reading import PageReading, WrongBytes
 from dws.stores.interface import PageStore
-from dws.webserver.effects import AskPeer, Load
+from dws.webserver.events import AskPeer, Load
 from patterns.line import Line, Share
 
 _AHEAD_CHUNKS: Final = 8

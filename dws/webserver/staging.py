@@ -15,6 +15,7 @@ from blake3 import blake3
 from msgspec import Struct
 
 from dws.errors import BadRequest, DwsError, IntegrityError, NotHeld, OverBound, Stale, TryAgain
+from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Purpose
 from dws.protocol.extras import is_extra
@@ -26,26 +27,11 @@ from dws.protocol.limits import (
     RECORD_FORMAT,
     UPLOADS_MAX,
 )
-from dws.protocol.messages import (
-    Assemble,
-    Commit,
-    CommitFile,
-    CommitPage,
-    Committed,
-    Error,
-    Record,
-    SpoolFile,
-    Stage,
-    Staged,
-    StagePart,
-    Stored,
-    Unstage,
-    Unstaged,
-)
+from dws.protocol.messages import Commit, Stage, StagePart
 from dws.protocol.names import check_name, epoch_of, is_content_type
 from dws.protocol.page_hash import PageHash
 from dws.stores.interface import Blob, LinkStaged, OpResult, PageStore, Part, StoreBatch, WriteStaged
-from dws.webserver.effects import Write, discard
+from dws.webserver.events import Write, discard
 
 _STEP_CHUNKS: Final = 4
 
@@ -62,7 +48,7 @@ class Linking(Struct):
     the data.
     """
 
-    origin: Record
+    origin: messages.Record
     digest_list: bytes
     handle: int
     asked_bytes: int = 0
@@ -97,7 +83,7 @@ class _Page(Struct):
     hash: PageHash | None = None  # of the data that was written to the file
     digest: bytes = b""
     known_list: bytes = b""  # the digests of the chunks, if the file came with them
-    spool: SpoolFile | None = None
+    spool: messages.SpoolFile | None = None
 
     def needs_file(self, part: StagePart) -> bool:
         """Return True if, with this uploaded part, the page is too large for memory and needs a file."""
@@ -157,7 +143,7 @@ class Staging:
         upload.touched = now
         return (request.parts[-1].page, page.have, writes) if request.parts else (0, 0, [])
 
-    def _upload(self, peer: bytes, request: Stage | Assemble | Commit, now: float) -> Upload:
+    def _upload(self, peer: bytes, request: Stage | messages.Assemble | Commit, now: float) -> Upload:
         upload = self._uploads.get(request.batch)
         if upload is not None and upload.version != request.version:
             raise BadRequest("this batch id is already in use by an upload with a different version")
@@ -168,7 +154,7 @@ class Staging:
             self._uploads[request.batch] = upload
         return upload
 
-    def open(self, peer: bytes, request: Assemble, now: float) -> None:
+    def open(self, peer: bytes, request: messages.Assemble, now: float) -> None:
         """Start the upload that a server-side copy writes into, or reset its idle timer if it exists. Raises
         BadRequest or TryAgain."""
         self._upload(peer, request, now).touched = now
@@ -191,7 +177,7 @@ class Staging:
         staged = _Page(size, handle=link.handle, digest=digest, known_list=link.digest_list)
         self._uploads[batch].pages[page] = staged
 
-    def take_file(self, peer: bytes, request: Commit, file: SpoolFile, now: float) -> None:
+    def take_file(self, peer: bytes, request: Commit, file: messages.SpoolFile, now: float) -> None:
         """Fill the page of a commit with a gateway's file, unless it has data. Raises like `open`."""
         upload, item = self._upload(peer, request, now), request.pages[0]
         if not self.have(request.batch, item.page):
@@ -238,7 +224,7 @@ class Staging:
             raise NotHeld("cannot commit: the server has no uploaded data for this batch; upload it again")
         return [self._blob(upload, item, request.copies) for item in request.pages]
 
-    def _blob(self, upload: Upload, item: CommitPage, copies: int) -> Blob:
+    def _blob(self, upload: Upload, item: messages.CommitPage, copies: int) -> Blob:
         check_name(item.name)
         if not is_content_type(item.content_type):
             raise BadRequest(f"{item.name}: the content type must be printable ASCII")
@@ -256,7 +242,7 @@ class Staging:
         joined = b""
         if item.size > CHUNK_BYTES:
             joined = page.hash.digest_list() if page.hash else page.known_list
-        record = Record(
+        record = messages.Record(
             item.name, upload.version, upload.batch, item.size, page.digest,
             blake3(joined).digest() if joined else b"", item.content_type, item.modified, RECORD_FORMAT,
             copies, packed_extra=item.packed_extra,
@@ -337,7 +323,7 @@ class PartWrite(Purpose, frozen=True):
     """The I/O label for writing uploaded data to a temporary file."""
 
     token: int
-    answer: Staged | None  # the reply to the client; set only for a request's last write
+    answer: messages.Staged | None  # the reply to the client; set only for a request's last write
     batch: bytes
     handle: int
     size_bytes: int
@@ -362,7 +348,7 @@ class Uploads:
         self.staging = Staging(config)
         self._committing: dict[bytes, list[int]] = {}  # batch → tokens that wait for its commit
         self._writing_bytes = 0  # queued for the writer thread
-        self._errors: dict[int, Error] = {}  # token → the first write error of that request
+        self._errors: dict[int, messages.Error] = {}  # token → the first write error of that request
 
     def new_handle(self) -> int:
         return self.staging.new_handle()
@@ -376,11 +362,11 @@ class Uploads:
         except DwsError as error:
             return [Answer(token, error_reply(error.code, str(error)))]
         if not writes:
-            return [Answer(token, Staged(page, have))]
+            return [Answer(token, messages.Staged(page, have))]
         effects: Effects = []
         for write in writes:
             self._writing_bytes += len(write.data)
-            answer = Staged(page, have) if write is writes[-1] else None
+            answer = messages.Staged(page, have) if write is writes[-1] else None
             tag = PartWrite(token, answer, request.batch, write.handle, len(write.data))
             effects.append(Write("upload", write, tag, len(write.data)))
         return effects
@@ -393,10 +379,10 @@ class Uploads:
         try:
             self.fence(request.version, request.incarnation)
             if all(self._store.record(page.name, request.version) for page in request.pages):
-                return [Answer(token, Committed(self._store.number))]
+                return [Answer(token, messages.Committed(self._store.number))]
             if request.with_bytes:
                 self.staging.stage(peer, _stage_of(request), data, now)
-            elif isinstance(request, CommitFile) and request.file is not None:
+            elif isinstance(request, messages.CommitFile) and request.file is not None:
                 self.staging.take_file(peer, request, request.file, now)
             blobs = self.staging.blobs(request)
         except DwsError as error:
@@ -407,8 +393,8 @@ class Uploads:
         cost = sum(len(blob.data) for blob in blobs if blob.data is not None)
         return [Write("upload", op, BatchCommit(request.batch, peer if request.wants_receipt else b""), cost)]
 
-    def unstage(self, token: int, request: Unstage) -> Effects:
-        return [Answer(token, Unstaged()), *self._end(request.batch)]
+    def unstage(self, token: int, request: messages.Unstage) -> Effects:
+        return [Answer(token, messages.Unstaged()), *self._end(request.batch)]
 
     def fence(self, version: int, incarnation: int) -> None:
         """Raise Stale if this server or the balancer has restarted or failed over since the upload began."""
@@ -432,9 +418,9 @@ class Uploads:
     def committed(self, commit: BatchCommit, result: OpResult) -> Effects:
         error = error_reply(result.code, result.text) if result.code else None
         tokens = self._committing.pop(commit.batch)
-        reply = Committed(self._store.number)
+        reply = messages.Committed(self._store.number)
         if commit.carrier and result.change is not None:
-            reply.receipt = Stored(self._store.identity.incarnation, [result.change])
+            reply.receipt = messages.Stored(self._store.identity.incarnation, [result.change])
         answers: Effects = [Answer(token, error or reply) for token in tokens]
         if result.code == TryAgain.code:
             # The commit never reached the disk, so keep the staged data for the retry.
@@ -469,6 +455,6 @@ def _stage_of(request: Commit) -> Stage:
     return Stage(request.batch, request.version, request.incarnation, parts)
 
 
-def error_reply(code: str, text: str) -> Error:
+def error_reply(code: str, text: str) -> messages.Error:
     """Return an Error reply. It suggests a retry delay only for the temporary error `try-again`."""
-    return Error(code, text, _RETRY_S if code == TryAgain.code else 0.0)
+    return messages.Error(code, text, _RETRY_S if code == TryAgain.code else 0.0)

@@ -36,7 +36,7 @@ from dws.stores.interface import (
     TakeBack,
 )
 from dws.webserver.assembling import located_in, look_up
-from dws.webserver.effects import AskPeer, Write
+from dws.webserver.events import AskPeer, Write
 from dws.webserver.readback import Job, Key, Pieces, parts_of
 
 #: The maximum number of suspect pages. Further reports are ignored; a reader or the scrubber will repeat

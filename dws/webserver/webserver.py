@@ -11,70 +11,17 @@ from math import inf
 from typing import Any, Final, assert_never
 
 from dws.errors import NotHeld, OverBound, Stale
+from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log, Purpose
 from dws.protocol.limits import CHUNK_BYTES, FETCH_MAX_BYTES, MANIFEST_REPLY_RECORDS, REACH_S
-from dws.protocol.messages import (
-    NO_ROOM,
-    NOT_HELD,
-    Assemble,
-    Beat,
-    Changes,
-    ChangesAre,
-    Commit,
-    Copy,
-    Counted,
-    DigestList,
-    Digests,
-    Doubt,
-    Drop,
-    Error,
-    Fetch,
-    Fetched,
-    Manifest,
-    ManifestPage,
-    NodeStats,
-    NodeStatsAre,
-    Ping,
-    Pong,
-    Reach,
-    Reached,
-    Read,
-    ReadData,
-    ServerRef,
-    Stage,
-    Sums,
-    SumsAre,
-    Unstage,
-    Verify,
-    Visits,
-    Welcome,
-    Wipe,
-)
+from dws.protocol.messages import Changes, Error, Fetched, Manifest, Pong, Sums
 from dws.protocol.names import sums_digest
 from dws.stores.interface import DropRecords, EraseStep, OpResult, PageStore
+from dws.webserver import events
 from dws.webserver.assembling import Assemblies, SourcesLookup, SpanLink, SpanWrite
 from dws.webserver.copying import ChunkWrite, CopyCommit, CopyJobs, CopyLink, FailureReport, Question
-from dws.webserver.effects import AnswerData, AskPeer, FilesDiscard, Publish, Report, Write
-from dws.webserver.events import (
-    BalancerAdded,
-    BalancerRemoved,
-    BalancerUp,
-    Doubted,
-    Event,
-    HttpUp,
-    Inspected,
-    JobCame,
-    Loaded,
-    PeerAnswered,
-    PeerAsked,
-    PeerUnanswered,
-    ProcessMetrics,
-    ReportAnswered,
-    ReportUnanswered,
-    Tick,
-    Written,
-)
+from dws.webserver.events import Doubted
 from dws.webserver.integrity import Integrity, SmallWrite
 from dws.webserver.load_stats import HttpLag, LoadStats
 from dws.webserver.registration import (
@@ -113,7 +60,7 @@ class Greeted(Purpose, frozen=True):
     heard: int  # the replies that replication jobs had received from that server before the ping
 
 
-def range_of(request: Read) -> tuple[str, int, int, int]:
+def range_of(request: messages.Read) -> tuple[str, int, int, int]:
     """Return the arguments for the store's read methods: the name, version, offset and length."""
     return request.name, request.version, request.offset, min(request.length, CHUNK_BYTES)
 
@@ -153,24 +100,24 @@ class WebServer:
         self._carrier, self._report_at = b"", inf
         self._sums_digest = (-1, 0)
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
-            PeerAsked: self._peer_asked,
-            JobCame: self._on_job,
-            ReportAnswered: self._report_ended,
-            ReportUnanswered: self._report_ended,
-            PeerAnswered: self._peer_answered,
-            PeerUnanswered: self._peer_unanswered,
-            Written: self._written,
-            Inspected: self._inspected,
-            Loaded: lambda event, now: self._assemblies.loaded(event.tag, event.data, now),
+            events.PeerAsked: self._peer_asked,
+            events.JobCame: self._on_job,
+            events.ReportAnswered: self._report_ended,
+            events.ReportUnanswered: self._report_ended,
+            events.PeerAnswered: self._peer_answered,
+            events.PeerUnanswered: self._peer_unanswered,
+            events.Written: self._written,
+            events.Inspected: self._inspected,
+            events.Loaded: lambda event, now: self._assemblies.loaded(event.tag, event.data, now),
             Doubted: lambda event, now: self._integrity.doubt(event.pages, "its data is missing or damaged"),
-            BalancerAdded: lambda event, now: self._registration.add(now),
-            BalancerRemoved: lambda event, now: self._registration.remove(event.balancer, now),
-            BalancerUp: self._balancer_up,
-            HttpUp: self._http_up,
-            Tick: self._tick,
+            events.BalancerAdded: lambda event, now: self._registration.add(now),
+            events.BalancerRemoved: lambda event, now: self._registration.remove(event.balancer, now),
+            events.BalancerUp: self._balancer_up,
+            events.HttpUp: self._http_up,
+            events.Tick: self._tick,
         }
 
-    def handle(self, event: Event, now: float) -> Effects:
+    def handle(self, event: events.Event, now: float) -> Effects:
         effects = self._handlers[type(event)](event, now)
         return effects + self._registration.push_changes(now)
 
@@ -185,11 +132,11 @@ class WebServer:
 
     # -- the data plane -----------------------------------------------------------------------
 
-    def fetch(self, request: Fetch) -> tuple[Fetched, bytes]:
+    def fetch(self, request: messages.Fetch) -> tuple[Fetched, bytes]:
         """Return as many of the requested small pages as fit in one reply. This may wait for the disk."""
         return self.fetched(request, self.store.get_each(request.pages))
 
-    def fetched(self, request: Fetch, contents: Iterable[bytes | None]) -> tuple[Fetched, bytes]:
+    def fetched(self, request: messages.Fetch, contents: Iterable[bytes | None]) -> tuple[Fetched, bytes]:
         """Return the reply to a Fetch, given the content of its first pages. The client asks for the other
         pages again."""
         visit = self.book.visit
@@ -199,7 +146,7 @@ class WebServer:
         with suppress(OverBound):
             for (name, _), page in zip(request.pages, contents, strict=False):
                 if page is None:
-                    sizes.append(NOT_HELD)
+                    sizes.append(messages.NOT_HELD)
                     self.book.failed += 1
                     continue
                 if len(page) > free_bytes:
@@ -213,14 +160,14 @@ class WebServer:
                     visit(name, len(page))
                 if not free_bytes:
                     break
-        sizes += [NO_ROOM] * (len(request.pages) - len(sizes))
+        sizes += [messages.NO_ROOM] * (len(request.pages) - len(sizes))
         return Fetched(sizes), pages[0] if len(pages) == 1 else b"".join(pages)
 
-    def read(self, request: Read) -> tuple[ReadData | Error, bytes]:
+    def read(self, request: messages.Read) -> tuple[messages.ReadData | Error, bytes]:
         """Return the requested byte range of a page, up to one chunk. This may wait for the disk."""
         return self.was_read(request, self.store.read(*range_of(request)))
 
-    def was_read(self, request: Read, data: bytes | None) -> tuple[ReadData | Error, bytes]:
+    def was_read(self, request: messages.Read, data: bytes | None) -> tuple[messages.ReadData | Error, bytes]:
         """Return the reply to a Read, given what the store has returned for it."""
         if data is None:
             self.book.failed += 1
@@ -231,58 +178,58 @@ class WebServer:
             self.book.piece(request.name, len(data))
         else:
             self.book.visit(request.name, len(data), is_first=not request.offset)
-        return ReadData(request.offset, len(data)), data
+        return messages.ReadData(request.offset, len(data)), data
 
     # -- requests --------------------------------------------------------------------------------
 
-    def _peer_asked(self, event: PeerAsked, now: float) -> Effects:
+    def _peer_asked(self, event: events.PeerAsked, now: float) -> Effects:
         token, message = event.token, event.message
         match message:
-            case Stage():
+            case messages.Stage():
                 return self._uploads.stage(event.peer, token, message, event.data, now)
-            case Commit():
+            case messages.Commit():
                 return self._uploads.commit(event.peer, token, message, event.data, now)
-            case Assemble():
+            case messages.Assemble():
                 return self._assemblies.assemble(event.peer, token, message, now)
-            case Unstage():
+            case messages.Unstage():
                 return self._uploads.unstage(token, message)
-            case Digests():
+            case messages.Digests():
                 joined = self.store.digest_list(message.name, message.version)
                 if joined is None:
                     return [Answer(token, self._not_held(message.name))]
-                return [AnswerData(token, DigestList(len(joined) // 32), joined)]
-            case Doubt():
+                return [events.AnswerData(token, messages.DigestList(len(joined) // 32), joined)]
+            case messages.Doubt():
                 return [self._pong(token), *self._integrity.doubt(message.pages, "a reader got corrupt data")]
-            case Ping():
+            case messages.Ping():
                 return [self._pong(token)]
-            case Visits():
+            case messages.Visits():
                 self.book.report(message)
                 if message.lag_s is not None:
                     self._http_lag.reported(message.lag_s, now)
                 checks = self._integrity.doubt(message.damaged, "the HTTP endpoint read corrupt data")
-                return [Answer(token, Counted(self._registration.number, self.epoch)), *checks]
-            case NodeStats():
+                return [Answer(token, messages.Counted(self._registration.number, self.epoch)), *checks]
+            case messages.NodeStats():
                 return [Answer(token, self._stats(message, now))]
-            case Sums() | Manifest() | Changes() | Verify() | Reach() | Wipe() if (
+            case Sums() | Manifest() | Changes() | messages.Verify() | messages.Reach() | messages.Wipe() if (
                 message.incarnation != self.store.identity.incarnation
             ):
                 return [Answer(token, Error(Stale.code, "the request predates a restart of this server"))]
             case Sums():
-                return [Answer(token, SumsAre(*self.store.summary()))]
+                return [Answer(token, messages.SumsAre(*self.store.summary()))]
             case Manifest():
                 limit = min(message.limit, MANIFEST_REPLY_RECORDS)
                 records, after = self.store.manifest(message.bucket, message.after, limit)
-                return [Answer(token, ManifestPage(message.bucket, records, after))]
+                return [Answer(token, messages.ManifestPage(message.bucket, records, after))]
             case Changes():
                 changes = changes_after(self.store, message.since)
-                return [Answer(token, ChangesAre(self.store.number, changes))]
-            case Verify():
+                return [Answer(token, messages.ChangesAre(self.store.number, changes))]
+            case messages.Verify():
                 return self._integrity.verify(token, message)
-            case Reach():
+            case messages.Reach():
                 return self._ping_peer(token, message.server)
-            case Wipe():
+            case messages.Wipe():
                 step = EraseStep(message.target, message.after, message.unwanted)
-                return [Write("drop", step, WipeWrite(token), 0)]
+                return [events.Write("drop", step, WipeWrite(token), 0)]
         raise AssertionError(f"no handler for {type(message).__name__}")
 
     def _pong(self, token: int) -> Answer:
@@ -292,7 +239,7 @@ class WebServer:
     def _not_held(self, name: str) -> Error:
         return Error(NotHeld.code, f"{self.name} does not hold this version of {name}")
 
-    def _stats(self, request: NodeStats, now: float) -> NodeStatsAre:
+    def _stats(self, request: messages.NodeStats, now: float) -> messages.NodeStatsAre:
         book = self.book
         counted = {"gate": self.gate.counters, **self.counted_elsewhere}
         counters: dict[str, float] = {
@@ -310,52 +257,52 @@ class WebServer:
         demand = book.demand(request.top, now)
         traffic = book.traffic.answer(request.traffic) if request.traffic else None
         sites = None if request.top or traffic else book.sites()
-        return NodeStatsAre(
+        return messages.NodeStatsAre(
             self.name, book.period_s, age_s, counters, hot, hot_last, book.response, demand, sites, traffic
         )
 
     # -- jobs -----------------------------------------------------------------------------------------
 
-    def _on_job(self, event: JobCame, now: float) -> Effects:
+    def _on_job(self, event: events.JobCame, now: float) -> Effects:
         job = event.message
         identity = self.store.identity
         if job.start_nonce != identity.start_nonce:
             self.counters["jobs of another catalog"] += 1
             return [Log("error", "rejected a job from a balancer that this server is not registered with")]
-        if isinstance(job, Drop):
+        if isinstance(job, messages.Drop):
             op = DropRecords(job.records, identity.incarnation, self.epoch, job.decision)
-            return [Write("drop", op, PagesDrop(), 0)]
-        assert isinstance(job, Copy)
+            return [events.Write("drop", op, PagesDrop(), 0)]
+        assert isinstance(job, messages.Copy)
         return self._copies.add(job, now)
 
-    def _ping_peer(self, token: int, server: ServerRef) -> Effects:
+    def _ping_peer(self, token: int, server: messages.ServerRef) -> Effects:
         """Ping another web server for the balancer, which uses the result to detect network partitions."""
         tag = Greeted(token, server.number, server.incarnation, self._copies.heard.get(server.number, 0))
-        return [AskPeer(server.endpoint, Ping(), tag, REACH_S)]
+        return [events.AskPeer(server.endpoint, messages.Ping(), tag, REACH_S)]
 
-    def _peer_answered(self, event: PeerAnswered, now: float) -> Effects:
+    def _peer_answered(self, event: events.PeerAnswered, now: float) -> Effects:
         if isinstance(event.tag, Greeted):
             # A different server at that address, or a restarted one, does not count as reached.
             is_meant = isinstance(event.message, Pong) and event.message.incarnation == event.tag.incarnation
-            return [Answer(event.tag.token, Reached(is_meant))]
+            return [Answer(event.tag.token, messages.Reached(is_meant))]
         if isinstance(event.tag, SpanQuestion):
             return self._assemblies.answered(event.tag, event.message, event.data, now)
         if isinstance(event.tag, OtherCopy):
             return self._integrity.suspects.verified(event.tag, event.message)
         return self._copies.answered(event.tag, event.message, event.data, now)
 
-    def _peer_unanswered(self, event: PeerUnanswered, now: float) -> Effects:
+    def _peer_unanswered(self, event: events.PeerUnanswered, now: float) -> Effects:
         if isinstance(event.tag, Greeted):
             # A saturated link may delay the Pong, so any copy reply from that server counts as one.
             has_sent = self._copies.heard.get(event.tag.server, 0) > event.tag.heard
-            return [Answer(event.tag.token, Reached(has_sent))]
+            return [Answer(event.tag.token, messages.Reached(has_sent))]
         if isinstance(event.tag, SpanQuestion):
             return self._assemblies.unanswered(event.tag, now)
         if isinstance(event.tag, OtherCopy):
             return self._integrity.suspects.verified(event.tag, None)
         return self._copies.unanswered(event.tag, now)
 
-    def hoped_until(self, request: Report | AskPeer) -> float:
+    def hoped_until(self, request: events.Report | events.AskPeer) -> float:
         """Return an extended deadline for a timed-out download whose server is slow but still sending. A time
         in the past, such as 0.0, means no extension: the I/O layer then reports the timeout."""
         if isinstance(request.tag, SpanQuestion):
@@ -364,7 +311,7 @@ class WebServer:
 
     # -- write results -----------------------------------------------------------------------------------
 
-    def _written(self, event: Written, now: float) -> Effects:
+    def _written(self, event: events.Written, now: float) -> Effects:
         tag, result = event.tag, event.result
         if isinstance(tag, BatchCommit) and tag.carrier and self._carrier in (b"", tag.carrier):
             self._carrier, self._report_at = tag.carrier, min(self._report_at, now + _CARRIED_S)
@@ -401,7 +348,7 @@ class WebServer:
             case PagesDrop():
                 self._count_refused("dropped", result)
                 return []
-            case FilesDiscard():
+            case events.FilesDiscard():
                 self._count_refused("discarded", result)
                 return []
         assert_never(tag)
@@ -414,19 +361,19 @@ class WebServer:
         if result.code:
             self.counters[f"{what}: {result.code}"] += 1
 
-    def _inspected(self, event: Inspected, now: float) -> Effects:
+    def _inspected(self, event: events.Inspected, now: float) -> Effects:
         return self._integrity.inspected(event.tag, event.verdicts, now)
 
     # -- the balancer ------------------------------------------------------------------------
 
-    def _begin_epoch(self, welcome: Welcome, now: float) -> Effects:
+    def _begin_epoch(self, welcome: messages.Welcome, now: float) -> Effects:
         self.gate.welcome(welcome.cluster, welcome.epoch)
         self._beat_s = welcome.beat_s
         self.book.period_s = welcome.period_s
         return self._copies.begin_epoch(welcome.epoch) + self._registration.begin(welcome, now)
 
-    def _report_ended(self, event: ReportAnswered | ReportUnanswered, now: float) -> Effects:
-        reply = event.message if isinstance(event, ReportAnswered) else None
+    def _report_ended(self, event: events.ReportAnswered | events.ReportUnanswered, now: float) -> Effects:
+        reply = event.message if isinstance(event, events.ReportAnswered) else None
         match event.tag:
             case Greeting() | ChangesReport():
                 self._report_changes()  # the reply may acknowledge changes that a gateway has carried
@@ -441,10 +388,10 @@ class WebServer:
                 return []
         assert_never(event.tag)
 
-    def _balancer_up(self, event: BalancerUp, now: float) -> Effects:
+    def _balancer_up(self, event: events.BalancerUp, now: float) -> Effects:
         return [self._registration.hello(event.balancer, now)]
 
-    def _http_up(self, event: HttpUp, now: float) -> Effects:
+    def _http_up(self, event: events.HttpUp, now: float) -> Effects:
         self._http_lag = HttpLag()
         if event.endpoint:
             # The start counts as a report, so that a process that hangs before its first one is noticed.
@@ -453,19 +400,19 @@ class WebServer:
 
     # -- time ------------------------------------------------------------------------------
 
-    def _tick(self, event: Tick, now: float) -> Effects:
+    def _tick(self, event: events.Tick, now: float) -> Effects:
         if now >= self._report_at:
             self._report_changes()
         effects = self._registration.poll(now)
         if now >= self._beat_at:
             self._beat_at = max(self._beat_at + self._beat_s, now)
             self.book.turn(now)
-            effects.append(Publish(self._beat(event.figures, event.wall, now)))
+            effects.append(events.Publish(self._beat(event.figures, event.wall, now)))
             effects += self._uploads.expire(now) + self._passes.poll(event.figures.quarantined, now)
         effects += self._assemblies.poll(now)
         return effects + self._integrity.poll(self.book.waiting, now, self.book.served)
 
-    def _beat(self, metrics: ProcessMetrics, wall: float, now: float) -> Beat:
+    def _beat(self, metrics: events.ProcessMetrics, wall: float, now: float) -> messages.Beat:
         book = self.book
         if self._sums_digest[0] != self.store.number:
             number, sums = self.store.summary()
@@ -473,7 +420,7 @@ class WebServer:
         number, digest = self._sums_digest
         pages, bytes_stored, bytes_free = self.store.usage()
         waiting, service_s = book.sample()
-        return Beat(
+        return messages.Beat(
             number=number, sums_digest=digest, wall=wall,
             served=book.served, failed=book.failed, waiting=waiting, service_s=service_s, workers=1,
             bytes_stored=bytes_stored, bytes_free=bytes_free, pages=pages,

@@ -19,9 +19,8 @@ from loadgen.bench.figures import Result, conclude
 from loadgen.bench.long_tail import measure_long_tail
 from loadgen.bench.one_host import backups
 from loadgen.bench.one_host.bulk_changes import measure_bulk_changes
-from loadgen.bench.one_host.busy_host import measure_busy_host
 from loadgen.bench.one_host.cold_disk import measure_cold_jobs, measure_cold_visitors
-from loadgen.bench.one_host.crowds import measure_crowds, measure_idle_memory
+from loadgen.bench.one_host.crowds import measure_busy_host, measure_crowds, measure_idle_memory
 from loadgen.bench.one_host.imports import measure_import
 from loadgen.bench.one_host.laptop import measure_laptop
 from loadgen.bench.one_host.many_files import MANY_FILES_STAGES

@@ -12,8 +12,8 @@ import psutil
 
 from dws.auth.keys import ClusterKeys
 from dws.host.joining.inviting import invite
+from dws.host.overview.health import survival
 from dws.host.overview.observe import observe
-from dws.host.overview.survival import survival
 from dws.host.roster import VOTERS
 from dws.host.roster_store import RosterStore
 from dws.protocol.messages import DEAD, JOINING

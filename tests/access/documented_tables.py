@@ -7,8 +7,7 @@ import re
 from math import inf
 from pathlib import Path
 
-from dws.access.policy import decide
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import Action, FrontEnd, Principal, decide
 from dws.access.visibility import Visibility, visibility
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import BY_ADMIN, BY_KEY, AccessKey, Bucket, Domain, Grant, LockLimits, LockSettings

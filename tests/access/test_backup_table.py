@@ -13,8 +13,7 @@ from dws.backup.archive import writable
 from dws.cli import exits
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX
 from dws.protocol.roles import CLIENT_ROLES
-from dws.tenancy.records.backup_results import LINEAGE_PAGE, SCHEDULED_RESULTS_PAGE
-from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE
+from dws.tenancy.records.backups import LINEAGE_PAGE, SCHEDULE_PAGE, SCHEDULED_RESULTS_PAGE
 from tests.access.tables import assert_table
 from tests.support.launcher.launch import launch
 from tests.support.minio_server import minio_server

@@ -6,17 +6,15 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import Comparison
-from dws.access.exposure import Guards
+from dws.access.exposure import BlockingChange, Guards
 from dws.access.password_lines import ineffective_passwords
 from dws.access.site_rules import Rules
 from dws.deploy.deploy import Contents, rearranged
 from dws.deploy.review import edit_record, edits_among
 from dws.deploy.rule_files import check_passwords_kept, joined_sections
 from dws.errors import BadName, BadRequest, NotFound, Refused
-from dws.sdk.inputs.file_scan import PlannedFile
-from dws.sdk.inputs.hidden_files import HiddenFiles
+from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile
 from dws.tenancy.config import ClusterConfig
 
 PATHS = ("/index.html", "/a.pdf", "/team/index.html", "/team/a.pdf", "/team/hr/pay.html")

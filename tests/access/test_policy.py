@@ -5,8 +5,7 @@ from math import inf
 
 import pytest
 
-from dws.access.policy import decide
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import Action, FrontEnd, Principal, decide
 from dws.access.visibility import published_at
 from dws.errors import Refused
 from dws.tenancy.bucket_history import HistoryChange, changed

@@ -9,10 +9,10 @@ import pytest
 
 from dws.access.secret_files import HEAD_BYTES, Secret, secret_hazards, secret_in
 from dws.auth import tokens
-from dws.auth.access_keys import new_credentials
 from dws.auth.keys import ClusterKeys
+from dws.auth.sealing import new_credentials
 from dws.hazards import Consent, Unsafe, require_accepted
-from dws.host.joining.invitation import Invitation
+from dws.host.joining.admission import Invitation
 from dws.tenancy.records import Grant
 from patterns.address import Address
 

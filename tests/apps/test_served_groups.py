@@ -10,7 +10,7 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from dws.tenancy.accounts import owner_of
+from dws.tenancy.app_groups import owner_of
 from tests.access.tables import assert_table
 from tests.access.upstream import BACKEND, running_upstream
 from tests.apps.served import ServedApp

@@ -14,15 +14,20 @@ from msgspec import Struct
 
 from dws import __version__
 from dws.balancer.balancer import Balancer
-from dws.balancer.core.effects import Ask, CheckCatalog, Connect, Disconnect, Persist, Push
 from dws.balancer.core.events import (
     Answered,
+    Ask,
     Beaten,
     CatalogChecked,
+    CheckCatalog,
     ClientAsked,
+    Connect,
+    Disconnect,
     LinkDown,
     LinkUp,
+    Persist,
     Persisted,
+    Push,
     ServerAsked,
     Tick,
     Unanswered,

@@ -18,7 +18,7 @@ from dws.balancer.backup_scheduler import (
     RefreshKey,
     next_start,
 )
-from dws.tenancy.records.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions, ScheduleState
+from dws.tenancy.records.backups import BackupSchedule, DailyTime, Run, RunOptions, ScheduleState
 
 HOUR, DAY = 3600, 86_400
 NIGHT = datetime.fromisoformat("2026-06-01T03:00Z").timestamp()

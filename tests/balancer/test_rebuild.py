@@ -6,8 +6,7 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.balancer.core.effects import Ask, Connect, Rebuilt
-from dws.balancer.core.events import Answered, ServerAsked, Tick, Unanswered
+from dws.balancer.core.events import Answered, Ask, Connect, Rebuilt, ServerAsked, Tick, Unanswered
 from dws.balancer.rebuild import BUCKETS_AT_ONCE, PROGRESS_S, Rebuild
 from dws.errors import Stale
 from dws.protocol.config import Config

@@ -18,8 +18,16 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push
-from dws.balancer.core.events import Answered, ClientAsked, ServerAsked
+from dws.balancer.core.events import (
+    Answered,
+    Ask,
+    ClientAsked,
+    Connect,
+    Disconnect,
+    Persist,
+    Push,
+    ServerAsked,
+)
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log
 from dws.protocol.messages import Locate, Located, Ping, Reach

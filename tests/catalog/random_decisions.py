@@ -8,7 +8,7 @@ from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.planner import HistoryPlanner
 from dws.catalog.catalog import Catalog
-from dws.catalog.version_listing import revisions_of
+from dws.catalog.listing import revisions_of
 from dws.protocol.messages import NULL_VERSION, Action, ObjectLock, Step
 from dws.protocol.names import MULTIPART_PARTS
 from dws.sim.environment.disks import CatalogDisk

@@ -11,11 +11,10 @@ from dws.catalog import tenants
 from dws.catalog.catalog import Catalog
 from dws.catalog.consistency import check_catalog
 from dws.catalog.entries import kept_key
+from dws.catalog.listing import revisions_of
 from dws.catalog.tables import MemoryRows, Tables
-from dws.catalog.version_listing import revisions_of
 from dws.protocol.messages import Record
-from dws.protocol.names import CONFIG_PREFIX
-from dws.protocol.namespace import kind_of
+from dws.protocol.names import CONFIG_PREFIX, kind_of
 from dws.tenancy.records import checksum_of
 from tests.catalog.catalog_model import CatalogModel
 from tests.catalog.random_decisions import BEGAN_AT, NAMES, RandomDecisions

@@ -29,8 +29,7 @@ from dws.protocol.messages import (
     Record,
     ServerStatus,
 )
-from dws.protocol.names import make_version
-from dws.protocol.namespace import Kinds
+from dws.protocol.names import Kinds, make_version
 from dws.sdk.client import BlockingInternals, Progress
 from dws.sdk.inputs.arguments import checked_kinds
 from dws.sdk.paging import OnSkip, Pager

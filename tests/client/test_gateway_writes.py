@@ -4,7 +4,7 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.client.batching.ticketed_put import TicketedPut
+from dws.client.batching.shared_put import TicketedPut
 from dws.client.operation import Directory, LastWrite
 from dws.client.outbox import PutItem, SpoolSource
 from dws.client.upload import PutBatch, RemovePages

@@ -2,8 +2,7 @@
 
 import pytest
 
-from dws.client.balancers import LEARNED_MAX
-from dws.client.known_balancers import KnownBalancers, Learned
+from dws.client.balancers import LEARNED_MAX, KnownBalancers, Learned
 from dws.protocol.messages import BalancersAre, Error
 from dws.webserver.balancer_slots import BalancerSlots
 from dws.webserver.events import BalancerAdded, BalancerRemoved

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.client import replica_weights
-from dws.client.replica_weights import ESTIMATES_AGE_S, ReplicaWeights
+from dws.client import locations
+from dws.client.locations import ESTIMATES_AGE_S, ReplicaWeights
 from dws.protocol.limits import DELAY_MAX_S
 from dws.protocol.messages import ReadLoads
 
@@ -130,6 +130,6 @@ def longest_queue_after_a_stall_s(servers, utilization):
 @pytest.mark.parametrize(("servers", "utilization"), [(2, 0.7), (4, 0.8)])
 def test_gateways_do_not_rush_from_one_busy_server_to_another(servers, utilization, monkeypatch):
     assert longest_queue_after_a_stall_s(servers, utilization) == 0
-    monkeypatch.setattr(replica_weights, "_RISE_PER_S", inf)
-    monkeypatch.setattr(replica_weights, "_FALL_S", 1e-9)
+    monkeypatch.setattr(locations, "_RISE_PER_S", inf)
+    monkeypatch.setattr(locations, "_FALL_S", 1e-9)
     assert longest_queue_after_a_stall_s(servers, utilization) > 0.1, "abrupt weights make reads swing"

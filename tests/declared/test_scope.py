@@ -7,7 +7,7 @@ import pytest
 
 from dws.declared.scope import Scope
 from dws.errors import NotAllowed
-from dws.routing.domains import checked_domain
+from dws.routing.validation import checked_domain
 from dws.tenancy.records import AccessKey, Domain, Rule
 from tests.tenancy.test_config import config_of
 

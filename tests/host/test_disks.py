@@ -12,7 +12,7 @@ from dws.errors import ConfigError, Refused
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disk, Disks, adopt_disks
 from dws.protocol.messages import ServerStatus
-from dws.runtime.files import mounts
+from dws.runtime.files import store_directory
 from dws.stores.pages.lifecycle import StoreLifecycle
 from tests.doctor.rules.test_cluster import server
 
@@ -124,11 +124,11 @@ def test_adopted_store_keeps_its_name_and_is_expected_from_then_on(tmp_path: Pat
 
 def test_no_store_is_created_below_an_unmounted_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("fstab").write_text(f"#/dev/a {tmp_path} ext4\n/dev/b {tmp_path}/my\\040disk ext4 nofail\n")
-    monkeypatch.setattr(mounts, "_EXPECTED", Path("fstab"))
+    monkeypatch.setattr(store_directory, "_EXPECTED", Path("fstab"))
     assert "not mounted" in problem(start("my disk"))
     with pytest.raises(Refused, match="not mounted"):
         StoreLifecycle(Path("my disk/web-1"), pytest.fail)
-    monkeypatch.setattr(mounts, "_MOUNTED", Path("fstab"))
+    monkeypatch.setattr(store_directory, "_MOUNTED", Path("fstab"))
     assert not problem(start("my disk"))
 
 

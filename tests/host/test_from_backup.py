@@ -11,7 +11,7 @@ import pytest
 
 from dws.auth.keys import ClusterKeys
 from dws.backup.encrypted.keys import RecoveryKey
-from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest, plan_recovery
+from dws.backup.recovery import RecoveryPlan, RecoveryRequest, plan_recovery
 from dws.cli import exits
 from dws.errors import Refused
 from dws.host.agent.founding import found

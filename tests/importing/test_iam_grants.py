@@ -12,7 +12,7 @@ import pytest
 
 from dws.importing.iam import Level, includes, limit_options, restrictions, translate
 from dws.importing.iam_export import Rights, Rule, Statement
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from tests.importing.iam_files import OBJECTS, READ, allow, deny, prefix_like
 
 BUCKETS = ("media", "media2")

@@ -6,9 +6,8 @@ import pytest
 
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import stored_visibility
-from dws.importing.settings_merge import exposure, restricted
 from dws.importing.source_documents import Unreadable
-from dws.importing.source_settings import read_settings
+from dws.importing.source_settings import exposure, read_settings, restricted
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket, CorsRule, Domain, LifecycleRule, LockSettings
 from dws.web.s3.wire.periods import DAY_S

@@ -2,8 +2,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import BadName
-from dws.logs.filters import query_of
-from dws.logs.query import Folder, Query
+from dws.logs.query import Folder, Query, query_of
 from tests.logs.samples import request, warning
 
 ENTRIES = {

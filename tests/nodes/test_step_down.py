@@ -7,7 +7,7 @@ import weakref
 
 import pytest
 
-from dws.balancer.core.effects import EndRun
+from dws.balancer.core.events import EndRun
 from dws.nodes import balancer, balancer_ha
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings
 from dws.nodes.catalog.working_catalog import WorkingCatalog

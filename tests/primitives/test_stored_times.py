@@ -12,9 +12,9 @@ from dws.primitives.stored_times import CLOCK_SKEW_S, credible
 from dws.protocol.messages import TRAFFIC_ROWS_MAX, TrafficQuery
 from dws.protocol.releases import Release, SiteState
 from dws.protocol.traffic import INTERVAL_S
+from dws.tenancy.certification import CLAIM_S, Order
 from dws.tenancy.history import HistoryPolicy
-from dws.tenancy.orders import CLAIM_S, Order
-from dws.tenancy.preview_budget import NAMES_PER_WEEK, WEEK_S, PreviewBudget
+from dws.tenancy.previews import NAMES_PER_WEEK, WEEK_S, PreviewBudget
 from dws.tenancy.records import HostCertificate
 from dws.web.base.auth import timestamps
 from dws.web.certificates.issuance import (

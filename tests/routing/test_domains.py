@@ -4,10 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Refused
-from dws.routing.domains import checked_domain
 from dws.routing.review import rule_hazards
-from dws.routing.validation import RuleError
-from dws.tenancy.proxy_domains import served_prefix
+from dws.routing.validation import RuleError, checked_domain
+from dws.tenancy.proxies import served_prefix
 from dws.tenancy.records import Bucket, Domain, HostCertificate, ProxyUpstream, Rule, SitePassword, view_of
 from dws.tenancy.records.domains import split_domain
 from tests.tenancy.test_config import config_of

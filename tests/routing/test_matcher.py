@@ -13,9 +13,9 @@ from dws.access.password_settings import Password
 from dws.access.site_rules import Redirect, Rules
 from dws.protocol.urls import normalize_path
 from dws.routing.actions import Canonical, File, Forward, NotFound, Refusal, Respond, WrongMethod
-from dws.routing.admission import AddressList, Login, RateLimit
 from dws.routing.guards import Block, Token
 from dws.routing.matcher import Files, Find, Visit, has_same_rules, match
+from dws.routing.rules import AddressList, Login, RateLimit
 from dws.routing.table import Backend, compile_table
 from dws.tenancy.records import Bucket, Domain, Proxy, Rule, SitePassword
 from dws.tenancy.records.proxies import domain_scope

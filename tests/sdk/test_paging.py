@@ -4,7 +4,7 @@ import pytest
 
 from dws.balancer.core.events import Tick
 from dws.protocol.messages import List, Record, Versions, View
-from dws.protocol.namespace import ALL_KINDS, DATA, FILES, OBJECTS, Kind, kind_of
+from dws.protocol.names import ALL_KINDS, DATA, FILES, OBJECTS, Kind, kind_of
 from dws.sdk.paging import Pager, VersionPager
 from tests.balancer.desk import Desk
 from tests.catalog.disk.decisions import decision

@@ -13,7 +13,7 @@ import dws
 from dws.access import secret_files
 from dws.cli import exits
 from dws.primitives.grouping import grouped
-from dws.sdk import secret_search
+from dws.sdk import publication
 from tests.access.upstream import running_upstream
 from tests.support.launcher.launch import launch
 from tests.support.waiting import until
@@ -180,7 +180,7 @@ def test_secret_among_many_files_is_found_and_equal_files_are_read_once(shared_c
     assert len(read) == 602
 
 
-@pytest.mark.parametrize("limit", ["publication.FILES_MAX", "secret_search._READ_MAX_BYTES"])
+@pytest.mark.parametrize("limit", ["publication.FILES_MAX", "publication._READ_MAX_BYTES"])
 def test_search_beyond_a_limit_is_refused_until_its_folder_is_named(shared_cluster, monkeypatch, limit):
     files = {f"{number}.txt": b"%d" % number for number in range(1001)}
     admin, name = shared_cluster.admin, prepared(shared_cluster, files | {"0.pem": KEY}, None)
@@ -198,14 +198,14 @@ def test_file_that_cannot_be_read_does_not_count_as_searched(shared_cluster, mon
         raise dws.Unavailable("its host is down")
 
     name = prepared(shared_cluster, HOME, None)
-    monkeypatch.setattr(secret_search, "_starts", unavailable)
+    monkeypatch.setattr(publication, "_starts", unavailable)
     with pytest.raises(dws.Unsafe, match="its host is down"):
         ADD_DOMAIN.call(shared_cluster.admin, name)
 
 
 def record_reads(monkeypatch):
-    read, starts = [], secret_search._starts
-    monkeypatch.setattr(secret_search, "_starts", lambda it, batch: read.extend(batch) or starts(it, batch))
+    read, starts = [], publication._starts
+    monkeypatch.setattr(publication, "_starts", lambda it, batch: read.extend(batch) or starts(it, batch))
     return read
 
 

@@ -19,7 +19,7 @@ from dws.supervisor.options import ClusterOptions
 from dws.supervisor.wanted import Situation, wanted_nodes
 from dws.web.certificates.settings import HttpsSettings
 from dws.web.console.settings import ConsoleSettings
-from dws.web.gateway.settings import CombinedSettings
+from dws.web.gateway.process import CombinedSettings
 from dws.web.s3.process import S3GatewaySettings
 from tests.support.command_line import root_context
 

@@ -16,13 +16,12 @@ import pytest
 from dws.catalog.disk.archive import Archive
 from dws.catalog.disk.catalog_file import FileView
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
-from dws.catalog.disk.repair import repair_from_archive
+from dws.catalog.disk.checks import repair_from_archive
 from dws.catalog.layout import OUTCOMES, PAGES
 from dws.catalog.tables import scan
 from dws.nodes.catalog import scrubber
 from dws.protocol.limits import KIB, MIB
-from dws.runtime.files.installation_lock import installation_lock
-from dws.runtime.files.store_directory import SyncFailed, open_environment
+from dws.runtime.files.store_directory import SyncFailed, installation_lock, open_environment
 from dws.stores import lmdb_space
 from dws.stores.lmdb_space import Preallocation, used_bytes
 from dws.stores.pages import page_index

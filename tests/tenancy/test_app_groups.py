@@ -8,8 +8,15 @@ from dws.errors import BadRequest, NotConfigured, Refused
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import AppRequest
-from dws.tenancy.accounts import checked_hash_by, group_of, owner_of
-from dws.tenancy.app_groups import GROUPS_MAX, checked_group, with_groups, without_groups
+from dws.tenancy.app_groups import (
+    GROUPS_MAX,
+    checked_group,
+    checked_hash_by,
+    group_of,
+    owner_of,
+    with_groups,
+    without_groups,
+)
 from dws.tenancy.records import AppGroups, extra_of, page_of
 from dws.tenancy.rewriting import rewritten
 

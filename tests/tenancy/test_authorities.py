@@ -6,9 +6,9 @@ import pytest
 
 from dws.errors import BadName, Refused
 from dws.protocol.messages import HttpsOffer
-from dws.tenancy.authorities import check_certifiable, source_of
+from dws.tenancy.certification import check_certifiable, source_of
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.proxy_domains import host_and_path
+from dws.tenancy.proxies import host_and_path
 from dws.tenancy.records import Domain, HostCertificate
 from dws.tenancy.records.certificates import DnsProvider
 from dws.tenancy.validation import checked_host

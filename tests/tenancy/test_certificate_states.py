@@ -8,8 +8,8 @@ from dws.doctor.rules.tenancy import certificate_findings
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import HttpsOffer, Record
 from dws.tenancy.certificates import CertificateInfo, certificate_for, certificate_infos
+from dws.tenancy.certification import Order
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.orders import Order
 from dws.tenancy.records import Domain, HostCertificate, Setting, extra_of, page_of
 
 HOST, DAY_S = "shop.example.org", 86_400

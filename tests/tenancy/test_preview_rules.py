@@ -7,8 +7,14 @@ import pytest
 
 from dws.protocol.releases import Release, SiteState
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.preview_budget import HOSTS_MAX, NAMES_PER_WEEK, WEEK_S, PreviewBudget
-from dws.tenancy.preview_hosts import host_of_preview, parse_preview_host
+from dws.tenancy.previews import (
+    HOSTS_MAX,
+    NAMES_PER_WEEK,
+    WEEK_S,
+    PreviewBudget,
+    host_of_preview,
+    parse_preview_host,
+)
 from dws.tenancy.records import Domain
 
 RELEASE = Release(1, b"manifest", "0" * 32, 0.0)

@@ -8,8 +8,8 @@ from dws.errors import BadName, Refused
 from dws.protocol.limits import PROXIES_MAX
 from dws.protocol.messages import ALIVE, DEAD, FrontEndStatus
 from dws.sdk.audited import check_gateways_serve
-from dws.sdk.password_review import is_typo
-from dws.tenancy import proxy_domains
+from dws.sdk.password_calls import is_typo
+from dws.tenancy import proxies
 from dws.tenancy.passwords import password_infos, protected_prefixes
 from dws.tenancy.records import Domain, Proxy, SitePassword
 from dws.tenancy.records.proxies import domain_scope
@@ -38,7 +38,7 @@ CONFIG = config_of(
     ],
 )
 def test_proxy_gets_a_domain(host, path, target):
-    domain = proxy_domains.domain_for(CONFIG, Proxy(host, path))
+    domain = proxies.domain_for(CONFIG, Proxy(host, path))
     assert (domain.host, domain.target) == (host, target)
 
 
@@ -53,7 +53,7 @@ def test_proxy_gets_a_domain(host, path, target):
 )
 def test_proxy_that_would_displace_something_is_refused(host, path, remedy):
     with pytest.raises(Refused, match=remedy):
-        proxy_domains.domain_for(CONFIG, Proxy(host, path))
+        proxies.domain_for(CONFIG, Proxy(host, path))
 
 
 @pytest.mark.parametrize("state", [ALIVE, DEAD])
@@ -68,15 +68,15 @@ def test_new_feature_waits_for_the_upgrade_of_every_gateway(state):
 def test_number_of_proxies_is_limited():
     config = config_of(GIT, *(Proxy("git.test", f"/{number}") for number in range(PROXIES_MAX)))
     with pytest.raises(Refused, match=f"limit: {PROXIES_MAX}"):
-        proxy_domains.domain_for(config, Proxy("new.test"))
+        proxies.domain_for(config, Proxy("new.test"))
 
 
 @pytest.mark.parametrize("to", ["localhost:3000", ":3000", "http://10.0.0.7", "unix:/run/app.sock"])
 def test_address_in_place_of_a_folder_points_to_the_proxy_command(to):
-    proxy_domains.check_no_upstream("git.test", "/at/12:30")
-    proxy_domains.check_no_upstream("git.test", "s3://shop")
+    proxies.check_no_upstream("git.test", "/at/12:30")
+    proxies.check_no_upstream("git.test", "s3://shop")
     with pytest.raises(BadName, match=f"`dws proxy add git.test {to}`"):
-        proxy_domains.check_no_upstream("git.test", to)
+        proxies.check_no_upstream("git.test", to)
 
 
 @pytest.mark.parametrize(
@@ -101,13 +101,13 @@ def test_address_in_place_of_a_folder_points_to_the_proxy_command(to):
     ],
 )
 def test_password_target_is_a_folder_or_an_address(text, for_set, for_removal):
-    assert proxy_domains.resolved_prefix(CONFIG, text) == for_set
-    assert proxy_domains.resolved_prefix(CONFIG, text, is_removal=True) == (for_removal or for_set)
+    assert proxies.resolved_prefix(CONFIG, text) == for_set
+    assert proxies.resolved_prefix(CONFIG, text, is_removal=True) == (for_removal or for_set)
 
 
 def test_passwords_of_a_domain_cannot_be_named_as_a_folder():
     with pytest.raises(BadName):
-        proxy_domains.resolved_prefix(CONFIG, domain_scope("git.test"))
+        proxies.resolved_prefix(CONFIG, domain_scope("git.test"))
     infos = password_infos(CONFIG)
     assert [it.prefix for it in infos] == ["/shop/members/", "blog.test/", "gone.test/admin/"]
     assert protected_prefixes(infos) == protected_prefixes(CONFIG.in_use(SitePassword)) == ["/shop/members/"]
@@ -115,7 +115,7 @@ def test_passwords_of_a_domain_cannot_be_named_as_a_folder():
 
 def test_name_of_both_a_folder_and_an_address_is_refused():
     with pytest.raises(BadName, match=r"write /dotted.test/public/ or https://dotted.test/public"):
-        proxy_domains.resolved_prefix(CONFIG, "dotted.test/public")
+        proxies.resolved_prefix(CONFIG, "dotted.test/public")
 
 
 @pytest.mark.parametrize(("prefix", "urls"), [

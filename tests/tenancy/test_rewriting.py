@@ -27,11 +27,11 @@ from dws.tenancy.records import (
     Lineage,
     LockLimits,
     LockSettings,
+    backups,
     bucket_in,
     extra_of,
     page_of,
 )
-from dws.tenancy.records import backup_schedule as backups
 from dws.tenancy.rewriting import rebuilt, restored, rewritten
 from tests.support.launcher.launch import launch
 

@@ -9,7 +9,7 @@ from dws.balancer.history.rebuilding import disables_rules, rebuilt_record
 from dws.errors import BadRequest
 from dws.protocol.extras import with_tags
 from dws.tenancy.bucket_history import HistoryChange, changed
-from dws.tenancy.lifecycle import Candidate, expiry_of
+from dws.tenancy.history import Candidate, expiry_of
 from dws.tenancy.records import Bucket, LifecycleRule, bucket_in, extra_of
 from tests.tenancy.test_config import stored
 

@@ -30,7 +30,7 @@ from dws.protocol.messages import (
 from dws.sim.environment.disks import PageDisk
 from dws.stores.interface import OpResult
 from dws.webserver.copying import ChunkWrite, CopyCommit, CopyJobs
-from dws.webserver.effects import AskPeer, Report, Write
+from dws.webserver.events import AskPeer, Report, Write
 from patterns.line import NEAR_BYTES, PIECE_MIN_BYTES, START_BYTES, Line
 from tests.balancer.desk import batch_id
 from tests.stores.pages.samples import digests_of

@@ -32,7 +32,7 @@ from dws.stores.interface import (
     Part,
     SetAside,
 )
-from dws.webserver.effects import AskPeer, Inspect, Report, Write
+from dws.webserver.events import AskPeer, Inspect, Report, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
 from dws.webserver.readback import GROUP_BYTES, RECORD_BYTES, Job, Pieces, Readback, Scrubber, parts_of
 from dws.webserver.suspect_pages import AGAIN_S, SUSPECTS_MAX, TRANSITIONS, PageSetAside, QuarantinePasses

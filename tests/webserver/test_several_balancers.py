@@ -8,7 +8,6 @@ import pytest
 from dws.protocol.messages import Committed, Copy, CopyFailed, Error, Hello, ServerRef, Stored, Welcome
 from dws.protocol.names import make_version
 from dws.stores.interface import Remember
-from dws.webserver.effects import Report
 from dws.webserver.events import (
     BalancerAdded,
     BalancerRemoved,
@@ -16,6 +15,7 @@ from dws.webserver.events import (
     HttpUp,
     JobCame,
     PeerUnanswered,
+    Report,
     ReportAnswered,
     ReportUnanswered,
 )

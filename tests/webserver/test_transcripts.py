@@ -21,8 +21,17 @@ import pytest
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.messages import Applied, Copy, Doubt, Fetched, Hello, ServerRef, Stored
-from dws.webserver.effects import AskPeer, Inspect, Report, Write
-from dws.webserver.events import JobCame, PeerAnswered, PeerAsked, ProcessMetrics, Tick
+from dws.webserver.events import (
+    AskPeer,
+    Inspect,
+    JobCame,
+    PeerAnswered,
+    PeerAsked,
+    ProcessMetrics,
+    Report,
+    Tick,
+    Write,
+)
 from tests.balancer.desk import record
 from tests.support.transcripts import Player, body_in, check, pages_in, tell
 from tests.webserver.test_webserver import NONCE, Bench

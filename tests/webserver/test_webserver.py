@@ -56,19 +56,24 @@ from dws.protocol.messages import (
 from dws.protocol.names import make_version, sums_digest
 from dws.sim.environment.disks import PageDisk
 from dws.stores.interface import Blob, OpResult, Remember, StoreBatch
-from dws.webserver.effects import AnswerData, AskPeer, Inspect, Publish, Report, Write
 from dws.webserver.events import (
+    AnswerData,
+    AskPeer,
     BalancerUp,
     Doubted,
     HttpUp,
+    Inspect,
     Inspected,
     JobCame,
     PeerAnswered,
     PeerAsked,
     ProcessMetrics,
+    Publish,
+    Report,
     ReportAnswered,
     ReportUnanswered,
     Tick,
+    Write,
     Written,
 )
 from dws.webserver.registration import Endpoints

@@ -16,7 +16,7 @@ from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.primitives.stored_times import is_misdated
 from dws.runtime.spill import difference, spilled_set
 from dws.sdk.client import Client, Progress
-from dws.tenancy.records.backup_results import BucketReport
+from dws.tenancy.records.backups import BucketReport
 
 #: A backup is named after its time, so names sort chronologically.
 _NAME: Final = "%Y%m%dT%H%M%SZ"

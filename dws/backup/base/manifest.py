@@ -8,8 +8,7 @@ from msgspec import Struct
 
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ObjectLock, Record
-from dws.protocol.names import CONFIG_PREFIX, parse_version
-from dws.protocol.namespace import DATA
+from dws.protocol.names import CONFIG_PREFIX, DATA, parse_version
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import password_infos, protected_prefixes
 from dws.tenancy.records.registry import record_kind
@@ -71,7 +70,7 @@ class BackupEntry(Struct, omit_defaults=True, gc=False):
 class Position(Struct, frozen=True):
     """A point in a cluster's life: the number of its marks, the last mark, and its catalog's counters.
 
-    `dws.backup.ancestry.rules` explains marks.
+    `dws.backup.ancestry` explains marks.
     """
 
     marks: int

@@ -54,7 +54,7 @@ from dws.errors import ConfigError, IntegrityError
 from dws.protocol.limits import MIB
 from dws.protocol.names import name_error
 from dws.sdk.client import Client
-from dws.tenancy.records.backup_results import BucketReport, LockState
+from dws.tenancy.records.backups import BucketReport, LockState
 
 #: Content is uploaded again if less than this share of its pack is in use, so that the pack can be deleted.
 _REUSED_MIN_SHARE: Final = 0.25

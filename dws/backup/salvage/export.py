@@ -15,8 +15,7 @@ from dws.backup.salvage.folder import OWN, File, Folder, opened_folder
 from dws.backup.salvage.inventory import Inventory
 from dws.backup.salvage.sources import Sources
 from dws.errors import IntegrityError, Refused
-from dws.protocol.names import site_of
-from dws.protocol.namespace import OBJECTS, Kind, kind_of
+from dws.protocol.names import OBJECTS, Kind, kind_of, site_of
 from dws.protocol.releases import (
     blob_name,
     is_blob,

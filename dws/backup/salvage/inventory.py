@@ -23,18 +23,17 @@ from dws.backup.salvage.folder import OWN, File, Folder
 from dws.backup.salvage.sources import Sources
 from dws.catalog.disk.archive import Archive
 from dws.catalog.disk.catalog_reader import excerpt, header_of, source_in
+from dws.catalog.disk.checks import restore_archive
 from dws.catalog.disk.lmdb_rows import LmdbRows
-from dws.catalog.disk.repair import restore_archive
 from dws.catalog.disk.replay import journaled_groups, replayed
 from dws.catalog.footprint import decision_footprint
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Horizon, Record, encode
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import Kind, kind_of
 from dws.runtime.files.store_directory import ASIDE_NAME, CATALOG_NAME, STORE_NAME
 from dws.stores.interface import CatalogEntry, Identity, StoredRevision
-from dws.stores.pages.page_files import FILE_NAME, page_path
-from dws.stores.pages.page_layout import read_range
+from dws.stores.pages.page_files import FILE_NAME, page_path, read_range
 from dws.stores.pages.page_reader import RESOURCE_ERRORS
 from dws.stores.pages.page_tables import inline_key, record_key, record_key_of
 from dws.stores.pages.segment_scan import all_statements, identity_in, slices_at

@@ -17,7 +17,7 @@ from dws.protocol.messages import ANY
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.records.backup_schedule import (
+from dws.tenancy.records.backups import (
     REQUEST_PAGE,
     SCHEDULE_PAGE,
     STATE_PAGES,

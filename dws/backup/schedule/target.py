@@ -14,13 +14,12 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
 from dws.auth.keys import ClusterKeys
-from dws.backup.ancestry.standing import Standing, standing_of
+from dws.backup.ancestry import Standing, standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter, Reporter
 from dws.backup.base.retention import Retention
-from dws.backup.create import BackupResult, back_up
+from dws.backup.create import BackupResult, back_up, last_scheduled_backup
 from dws.backup.encrypted.reader import inspecting
 from dws.backup.key_record import load_write_key
-from dws.backup.results import last_scheduled_backup
 from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
@@ -28,8 +27,7 @@ from dws.doctor.rules.backup_bucket import HARMFUL_RULE, LIMIT_RULE
 from dws.errors import ConfigError, ErrorReason
 from dws.hazards import Hazard, exposure
 from dws.sdk.client import Client
-from dws.tenancy.records.backup_results import BucketReport
-from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE, BackupSchedule, RunOptions
+from dws.tenancy.records.backups import SCHEDULE_PAGE, BackupSchedule, BucketReport, RunOptions
 
 #: How long to wait for the store's lock. That of a dead host becomes stale well within this time.
 _LOCK_WAIT_S: Final = 300.0

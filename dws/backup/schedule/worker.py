@@ -12,16 +12,15 @@ from msgspec.structs import replace
 
 from dws.auth.keyring import keyring_of
 from dws.auth.keys import ClusterKeys
-from dws.backup.create import BackupResult
-from dws.backup.results import record_run
+from dws.backup.create import BackupResult, record_run
 from dws.backup.schedule.control import read_state, require_schedule
 from dws.backup.targets import check_libraries
 from dws.balancer.backup_scheduler import BackUp, RecordFailure, RefreshKey, is_resumed
 from dws.errors import Conflict, DwsError
-from dws.nodes.backup_launcher import WorkerSettings
+from dws.nodes.launchers import WorkerSettings
 from dws.sdk.audited import RecordWrite, write_status
 from dws.sdk.client import Client, Progress
-from dws.tenancy.records.backup_schedule import RUN_PAGE, BackupSchedule, Run, extra_of
+from dws.tenancy.records.backups import RUN_PAGE, BackupSchedule, Run, extra_of
 
 _log = logging.getLogger("dws.backup")
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 from msgspec.structs import replace
 
 from dws.errors import DwsError, IntegrityError
-from dws.tenancy.records.backup_results import BucketReport, LockState, SpaceState
+from dws.tenancy.records.backups import BucketReport, LockState, SpaceState
 
 _Setting = TypeVar("_Setting")
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from dws.balancer.core.effects import CheckCatalog, HurryCheck
+from dws.balancer.core.events import CheckCatalog, HurryCheck
 from dws.protocol.effects import Effects
 
 

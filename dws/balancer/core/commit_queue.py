@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from dws.balancer.core.effects import Persist
+from dws.balancer.core.events import Persist
 from dws.protocol.effects import Effects
 from dws.stores.interface import CatalogHead, Decision, SavedTime
 

@@ -6,7 +6,7 @@ that are based on an outdated catalog.
 
 from collections.abc import Sequence
 
-from dws.balancer.core.effects import Push
+from dws.balancer.core.events import Push
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Copy, Drop, Dropped, Record, ServerRef, encode

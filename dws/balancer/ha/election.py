@@ -27,7 +27,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws import __version__
-from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.core.events import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.ha.followers import AWAY_S, Followers, SumComparison
 from dws.balancer.ha.log import (
     ALIVE,

@@ -30,7 +30,7 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from dws.balancer.core.effects import ApplyEntries, EndRun, Transact
+from dws.balancer.core.events import ApplyEntries, EndRun, Transact
 from dws.protocol.effects import Effects, Purpose
 from dws.protocol.messages import MalformedMessage, encode
 from dws.stores.interface import Decision, LogEntry, LogStep, Position

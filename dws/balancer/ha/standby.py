@@ -9,11 +9,12 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
-from dws.balancer.core.effects import Ask, Connect
 from dws.balancer.core.events import (
     Answered,
+    Ask,
     Beaten,
     ClientAsked,
+    Connect,
     DecisionsApplied,
     Event,
     ServerAsked,

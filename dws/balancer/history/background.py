@@ -19,8 +19,7 @@ from dws.catalog.current_pages import AFTER_FOLDER
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Action, Revision, Step
-from dws.protocol.names import site_of
-from dws.protocol.namespace import FILES, RELEASES, kind_of, unwanted_folder
+from dws.protocol.names import FILES, RELEASES, kind_of, site_of, unwanted_folder
 from dws.protocol.releases import state_name
 from dws.stores.interface import Decision, PageChange
 

@@ -28,11 +28,11 @@ from dws.catalog.catalog import Catalog
 from dws.catalog.entries import Entry
 from dws.catalog.history_index import rank_of
 from dws.catalog.layout import LISTED
-from dws.catalog.version_listing import entries_of, names_from
+from dws.catalog.listing import entries_of, names_from
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Action, Revision, Step
-from dws.protocol.namespace import RELEASES, kind_of
-from dws.tenancy.lifecycle import Candidate, age_start, covers, current_due_at, expiry_of, noncurrent_due_at
+from dws.protocol.names import RELEASES, kind_of
+from dws.tenancy.history import Candidate, age_start, covers, current_due_at, expiry_of, noncurrent_due_at
 from dws.tenancy.records import LifecycleRule
 
 #: A walk is repeated after this share of the rule's shortest age, within the two limits that follow.

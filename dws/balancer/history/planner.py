@@ -2,28 +2,90 @@
 
 The changes are computed from the visible catalog. A write to a page with history must therefore wait until no
 other write to that page is pending. Writes to other pages are not affected.
+
+The files of a deploy that made no release get no history, and are removed when their claim expires (see
+dws/deploy/store.py). A release is published after its files are stored, so a file that is older than any
+version of the site's state is never affected. A stolen key therefore cannot destroy what an undo needs.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, groupby
 from typing import Final, assert_never
 
 from msgspec.structs import replace
 
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.history.deploy_claims import unreleased_files
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.catalog.catalog import Catalog
+from dws.catalog.listing import claims_taken_id, identified, revisions_of
 from dws.catalog.tables import DamagedCatalog
-from dws.catalog.version_listing import claims_taken_id, identified
 from dws.errors import DwsError, OverBound
 from dws.protocol.extras import with_tags, without_former_id
 from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
+from dws.protocol.names import FENCE, site_of
+from dws.protocol.releases import blob_name, claim_name, is_blob, state_name
+from dws.protocol.temporary_pages import EXPIRED
 from dws.protocol.version_ids import NULL_ID
 from dws.stores.interface import Decision, PageChange
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
 from dws.tenancy.records import SUSPENDED
+
+
+def unreleased_files(catalog: Catalog, names: Iterable[str]) -> list[str]:
+    """Return the pages among `names` that a deploy has uploaded, and that were never part of a release."""
+    found = []
+    for site, blobs in groupby(sorted(filter(is_blob, names)), site_of):
+        claim = catalog.current.get(claim_name(site))
+        # A rebuilt catalog may have a claim that had ended, and lack the state that ended it.
+        if claim is None or claim.expires <= EXPIRED:
+            continue
+        claimed = {
+            name: page.version
+            for name in blobs
+            if (page := catalog.current.get(name)) and page.modified == claim.modified
+        }
+        # The site's history can be long, so it is read only for the files of a failed deploy.
+        if claimed:
+            state_version = max((it.version for it in revisions_of(catalog, state_name(site))), default=0)
+            for name, version in claimed.items():
+                if version > state_version:
+                    found.append(name)
+    return found
+
+
+class ExpiredClaims:
+    """Finds the files of expired claims, a few at a time. `is_free` is False for a page being written."""
+
+    def __init__(self, catalog: Catalog, is_free: Callable[[str], bool]) -> None:
+        self._catalog = catalog
+        self._is_free = is_free
+        self._claim = ("", 0)
+        """The name and the expiry time of the claim whose site is being searched."""
+        self._after = ""
+
+    def with_files(self, expired: list[str], limit: int) -> list[str]:
+        """Return up to `limit` pages to remove now. An expired claim stays until its files are gone."""
+        claims = [name for name in expired if name == claim_name(site_of(name))]
+        if not claims:
+            return expired
+        others = [name for name in expired if name not in claims][: limit // 2]
+        return list(dict.fromkeys(others + self._next_pages(claims[0], limit - len(others))))
+
+    def _next_pages(self, claim: str, limit: int) -> list[str]:
+        catalog, site = self._catalog, site_of(claim)
+        if (searched := (claim, catalog.expiry_of(claim))) != self._claim:
+            self._claim, self._after = searched, ""
+        names, _ = catalog.names_from(blob_name(site, b""), self._after, limit - 1)
+        files, fence = unreleased_files(catalog, names), site + FENCE
+        if not all(map(self._is_free, (fence, state_name(site), *files))):
+            return []
+        self._after = names[-1] if names else ""
+        if names and not files:
+            return []
+        # Without its fence, a stalled deploy cannot publish a release that needs these files.
+        return (files or [claim]) + ([fence] if fence in catalog.current else [])
+
 
 #: A catalog update is one etcd request, and etcd allows 1.5 MiB.
 _DECISION_MAX_BYTES: Final = 1_500_000

@@ -16,7 +16,7 @@ from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
 from dws.catalog.catalog import Catalog
 from dws.catalog.current_pages import AFTER_FOLDER
 from dws.catalog.history_index import latest_time
-from dws.catalog.version_listing import names_from
+from dws.catalog.listing import names_from
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import Revision
 

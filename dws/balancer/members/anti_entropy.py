@@ -11,7 +11,7 @@ from itertools import filterfalse, islice
 
 from msgspec import Struct
 
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.members.server import Server
 from dws.catalog.catalog import Catalog
 from dws.catalog.layout import POSITION_BYTES, position_of

@@ -12,27 +12,10 @@ from heapq import nsmallest
 from typing import Final
 
 from dws.errors import BadRequest, NotFound, TryAgain
+from dws.protocol import messages
 from dws.protocol.addresses import endpoint_error
 from dws.protocol.limits import APPS_MAX, TEXT_MAX
-from dws.protocol.messages import (
-    ALIVE,
-    DEAD,
-    DRAINED,
-    DRAINING,
-    AppBeat,
-    AppGroupStatus,
-    AppHello,
-    AppRef,
-    Apps,
-    AppsAre,
-    AppStatus,
-    AppWelcome,
-    Drain,
-    Error,
-    Maintained,
-    Resume,
-    is_upstream,
-)
+from dws.protocol.messages import ALIVE, DRAINING, AppRef, AppsAre, Maintained
 from dws.protocol.names import reserved_app_prefix, setting_error
 from dws.tenancy.app_groups import disagreement, exclusion, is_closed
 from dws.tenancy.records import AppGroups, app_groups_page
@@ -49,7 +32,7 @@ SETTLED_S: Final = 3.0
 #: After this long, all HTTP processes know that an app process is draining. They poll once a second.
 NOTIFIED_S: Final = 2.0
 
-_IDLE: Final = AppBeat(0, 0, 0, 0, 0.0, [], 0.0)
+_IDLE: Final = messages.AppBeat(0, 0, 0, 0, 0.0, [], 0.0)
 
 
 class _Process:
@@ -57,7 +40,7 @@ class _Process:
 
     __slots__ = ("beat", "beat_at", "hello", "left_at", "text")
 
-    def __init__(self, hello: AppHello, now: float) -> None:
+    def __init__(self, hello: messages.AppHello, now: float) -> None:
         self.hello = hello
         self.beat = _IDLE
         self.beat_at = now
@@ -92,29 +75,29 @@ class AppRegistry:
         self._table = table
         self._has_changed = False
 
-    def hello(self, hello: AppHello, now: float) -> AppWelcome | Error:
+    def hello(self, hello: messages.AppHello, now: float) -> messages.AppWelcome | messages.Error:
         known = self._processes.get(hello.peer)
         if known is None or known.hello != hello:
             if problem := _validate(hello):
-                return Error(BadRequest.code, f"{hello.name[:200]}: {problem}")
+                return messages.Error(BadRequest.code, f"{hello.name[:200]}: {problem}")
             self._has_changed = True
             if known is not None:
                 known.hello = hello
             elif len(self._processes) < APPS_MAX:
                 known = self._processes[hello.peer] = _Process(hello, now)
             else:
-                return AppWelcome(False, f"too many app processes (limit: {APPS_MAX:,})")
+                return messages.AppWelcome(False, f"too many app processes (limit: {APPS_MAX:,})")
         self._has_changed |= bool(self._watcher.join(hello.peer, 1, now))
         is_drained = hello.name in self._drained or (hello.draining and now < self._settled_at)
         app = self._groups_at(hello.prefix)
         # A drained process may still have requests from before its app had groups.
         refusal = "" if self._is_leaving(hello) else disagreement(app, hello.hash_by)[:TEXT_MAX]
-        return AppWelcome(is_drained, refusal or known.text, app.groups, bool(refusal))
+        return messages.AppWelcome(is_drained, refusal or known.text, app.groups, bool(refusal))
 
     def _groups_at(self, prefix: str) -> AppGroups:
         return self.app_groups.get(app_groups_page(prefix)) or AppGroups(prefix)
 
-    def beat(self, peer: bytes, incarnation: int, sequence: int, beat: AppBeat, now: float) -> None:
+    def beat(self, peer: bytes, incarnation: int, sequence: int, beat: messages.AppBeat, now: float) -> None:
         self._has_changed |= bool(self._watcher.beat(peer, incarnation, sequence, now))
         if peer in self._processes:
             self._processes[peer].beat = beat
@@ -144,7 +127,7 @@ class AppRegistry:
             self._drained = {each.hello.name for each in self._live() if each.hello.draining}
         # A drain survives a crash and restart of the process, but ends with a clean shutdown.
         self._drained &= {each.hello.name for each in self._processes.values() if not each.hello.ending}
-        owners: dict[tuple[str, str], AppHello] = {}
+        owners: dict[tuple[str, str], messages.AppHello] = {}
         # The oldest process owns a prefix or a group, regardless of the order in which hellos arrived.
         for process in sorted(self._live(), key=lambda each: (each.hello.since, each.hello.peer)):
             hello = process.hello
@@ -159,10 +142,10 @@ class AppRegistry:
 
     def _live(self) -> Iterator[_Process]:
         for peer, process in self._processes.items():
-            if self._watcher.state(peer) != DEAD:
+            if self._watcher.state(peer) != messages.DEAD:
                 yield process
 
-    def _is_leaving(self, hello: AppHello) -> bool:
+    def _is_leaving(self, hello: messages.AppHello) -> bool:
         """Return True if the app process is shutting down or is being drained by an operator."""
         return hello.ending or hello.draining or hello.name in self._drained
 
@@ -171,7 +154,7 @@ class AppRegistry:
         assert heard_at is not None
         return heard_at
 
-    def routing_table(self, request: Apps, now: float, reservations: Iterable[str] = ()) -> AppsAre:
+    def routing_table(self, request: messages.Apps, now: float, reservations: Iterable[str] = ()) -> AppsAre:
         """Return the live app processes, and the URL prefixes that are reserved for apps.
 
         Draining processes are included, as they may have requests to finish. `reservations` holds the names
@@ -193,15 +176,15 @@ class AppRegistry:
             )
         return AppsAre(self._table, refs, is_settled, reserved)
 
-    def maintain(self, request: Drain | Resume, now: float) -> Maintained | Error:
+    def maintain(self, request: messages.Drain | messages.Resume, now: float) -> Maintained | messages.Error:
         """Drain or resume the app processes with the requested name."""
         named = [process for process in self._live() if process.hello.name == request.server]
         if not named:
-            return Error(NotFound.code, f"there is no app named {request.server}")
+            return messages.Error(NotFound.code, f"there is no app named {request.server}")
         if now < self._settled_at:
             text = "the balancer has just started and may not know all app processes yet"
-            return Error(TryAgain.code, text, self._settled_at - now)
-        is_draining = isinstance(request, Drain)
+            return messages.Error(TryAgain.code, text, self._settled_at - now)
+        is_draining = isinstance(request, messages.Drain)
         if is_draining:
             self._drained.add(request.server)
         else:
@@ -213,25 +196,25 @@ class AppRegistry:
     def knows(self, name: str) -> bool:
         return any(process.hello.name == name for process in self._live())
 
-    def status(self, now: float) -> list[AppStatus]:
+    def status(self, now: float) -> list[messages.AppStatus]:
         self._refresh(now)
         return [self._status(peer, process, now) for peer, process in self._processes.items()]
 
-    def group_status(self, now: float) -> list[AppGroupStatus]:
+    def group_status(self, now: float) -> list[messages.AppGroupStatus]:
         """Return the stored groups, including those that have no process."""
         self._refresh(now)
         hellos = (it.hello for it in self._live() if not (it.text or self._is_leaving(it.hello)))
         serving = Counter((it.prefix, it.group) for it in hellos)
         groups = ((app.prefix, name, app.hash_by) for app in self.app_groups.values() for name in app.groups)
-        return [AppGroupStatus(*it, serving[it[:2]]) for it in nsmallest(APPS_MAX, groups)]
+        return [messages.AppGroupStatus(*it, serving[it[:2]]) for it in nsmallest(APPS_MAX, groups)]
 
-    def _status(self, peer: bytes, process: _Process, now: float) -> AppStatus:
+    def _status(self, peer: bytes, process: _Process, now: float) -> messages.AppStatus:
         hello, beat = process.hello, process.beat
         is_leaving = self._is_leaving(hello)
-        state = self._watcher.state(peer) or DEAD
+        state = self._watcher.state(peer) or messages.DEAD
         if is_leaving and state == ALIVE:
-            state = DRAINED if process.is_idle else DRAINING
-        return AppStatus(
+            state = messages.DRAINED if process.is_idle else DRAINING
+        return messages.AppStatus(
             hello.name, hello.app, hello.prefix, hello.endpoint, state, is_leaving, hello.room,
             beat.busy, beat.served, beat.failed, beat.bytes_sent, beat.response_s, beat.response,
             beat.cpu_share, max(0.0, now - self._heard_at(peer)), process.text, hello.dws_version,
@@ -239,17 +222,17 @@ class AppRegistry:
         )  # fmt: skip
 
 
-def _claim(owners: dict[tuple[str, str], AppHello], hello: AppHello) -> str:
+def _claim(owners: dict[tuple[str, str], messages.AppHello], hello: messages.AppHello) -> str:
     """Give a process its prefix, or its group there, and return "". If another app has it, return why not."""
     owner = owners.setdefault((hello.prefix, hello.group), hello)
     # Proxies stand for replicas of one backend, each of which has its own URL.
-    if owner.app == hello.app or (is_upstream(owner.app) and is_upstream(hello.app)):
+    if owner.app == hello.app or (messages.is_upstream(owner.app) and messages.is_upstream(hello.app)):
         return ""
     remedy = "drain that app, or choose another prefix"
     return f"{hello.prefix} is already served by {owner.app} ({owner.name}): {remedy}"
 
 
-def _validate(hello: AppHello) -> str | None:
+def _validate(hello: messages.AppHello) -> str | None:
     """Return why the announced prefix or endpoint is invalid, or None if both are valid."""
     if hello.prefix != "/":
         if not hello.prefix.endswith("/"):

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.members.server import Server
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Purpose

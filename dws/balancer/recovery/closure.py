@@ -21,7 +21,7 @@ from dws.errors import Refused
 from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.limits import PRIVATE_MAX
 from dws.protocol.messages import Action, ConfirmFolder, Erase, Error, PutPage, Remove, Reserve, Revise
-from dws.protocol.namespace import SYSTEM, kind_of
+from dws.protocol.names import SYSTEM, kind_of
 from dws.stores.interface import Decision, RebuildState
 from dws.tenancy.config import DEFAULTS, UNCONFIRMED
 from dws.tenancy.history import folder_of

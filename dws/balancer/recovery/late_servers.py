@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dws.access.exposure import stage_of
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.history.planner import SAFE_PAGES
 from dws.balancer.history.rebuilding import rebuilt_record, rebuilt_revision
 from dws.balancer.members.membership import Members
@@ -22,16 +22,15 @@ from dws.balancer.members.server import Server
 from dws.balancer.recovery.closure import Closure, stamp_of
 from dws.catalog.catalog import Catalog
 from dws.catalog.layout import MISSED, number_key, position_of
+from dws.catalog.listing import revisions_of
 from dws.catalog.rebuild_state import tombstone
 from dws.catalog.tables import OVERLAY_BYTES, end_of
 from dws.catalog.tenants import Settings
-from dws.catalog.version_listing import revisions_of
 from dws.primitives.grouping import grouped
 from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import MANIFEST_MAX_RECORDS
 from dws.protocol.messages import Manifest, ManifestPage, Record, Revision, decode_record, encode
-from dws.protocol.names import MASK_64, bucket_of, page_key
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import MASK_64, Kind, bucket_of, kind_of, page_key
 from dws.protocol.temporary_pages import expiry_after_rebuild, is_temporary
 from dws.stores.interface import Decision, PageChange, RebuildState
 from dws.tenancy.history import HistoryPolicy

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.core.catalog_checks import CatalogChecks
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
 from dws.balancer.replication.garbage import GarbageCollector
@@ -23,7 +23,7 @@ from dws.errors import TryAgain
 from dws.protocol.effects import Answer, Effects, Purpose
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import DEAD, Dropped, Erase, ErasedServer, Erasing, Error, Wipe, Wiped
-from dws.protocol.namespace import erasure_covers
+from dws.protocol.names import erasure_covers
 
 _ERASURES_MAX: Final = 8
 #: An erasure gives up on a server that makes no progress for this long, and ends if its client is as silent.

@@ -34,8 +34,7 @@ from dws.protocol.capacity import Capacity
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
 from dws.protocol.messages import ClaimVersions, Dropped, Error
-from dws.protocol.names import epoch_of
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import Kind, epoch_of, kind_of
 from dws.protocol.temporary_pages import is_temporary
 from dws.stores.interface import CatalogHead
 

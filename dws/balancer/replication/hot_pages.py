@@ -15,11 +15,11 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
-from dws.balancer.replication.copy_queues import QueueItem
 from dws.balancer.replication.repair import Repair
+from dws.balancer.replication.under_replicated import QueueItem
 from dws.catalog.catalog import Catalog
 from dws.catalog.placement_groups import GroupKey
 from dws.protocol.config import Config

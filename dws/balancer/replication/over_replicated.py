@@ -14,7 +14,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions

@@ -21,9 +21,9 @@ from msgspec import Struct
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Pair, Partitions
-from dws.balancer.replication.copy_queues import GroupScan, Meter, QueueItem
 from dws.balancer.replication.over_replicated import SurplusReplicas
 from dws.balancer.replication.repair import Repair
+from dws.balancer.replication.under_replicated import GroupScan, Meter, QueueItem
 from dws.balancer.replication.utilization import (
     PAGE_BYTES,
     Transfer,

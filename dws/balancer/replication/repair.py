@@ -13,13 +13,12 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
-from dws.balancer.replication.copy_queues import Budget, CopyQueue, QueueItem
-from dws.balancer.replication.under_replicated import ReplicaCounts
+from dws.balancer.replication.under_replicated import Budget, CopyQueue, QueueItem, ReplicaCounts
 from dws.balancer.requests.placement import Placement
 from dws.catalog.catalog import Catalog
 from dws.catalog.entries import PageEntry, kept_key, name_in

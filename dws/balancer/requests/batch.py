@@ -25,8 +25,7 @@ from dws.protocol.messages import (
     Revise,
     Step,
 )
-from dws.protocol.names import format_version, is_content_type, name_error
-from dws.protocol.namespace import kind_of
+from dws.protocol.names import format_version, is_content_type, kind_of, name_error
 from patterns.errors import LocalError
 
 OPEN: Final = "open"

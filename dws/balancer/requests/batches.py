@@ -48,8 +48,7 @@ from dws.balancer.requests.batch import (
 )
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.placement import DIRECT_S, Placement
-from dws.balancer.requests.quotas import HistoryLimit, Quotas
-from dws.balancer.requests.space_use import full_advice
+from dws.balancer.requests.quotas import HistoryLimit, Quotas, full_advice
 from dws.balancer.requests.state_guard import StateGuard
 from dws.catalog.catalog import Catalog
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
@@ -73,7 +72,7 @@ from dws.protocol.messages import (
     Revise,
     Ticket,
 )
-from dws.protocol.namespace import SYSTEM, kind_of
+from dws.protocol.names import SYSTEM, kind_of
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
 
 #: The maximum number of ids of failed batches kept in memory. The oldest are dropped first.

@@ -34,10 +34,9 @@ from dws.protocol.messages import (
     PutPage,
     Reserve,
 )
-from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX
-from dws.protocol.namespace import SYSTEM, Kind, kind_of
+from dws.protocol.names import AUDIT_PREFIX, KEY_USE_PREFIX, SYSTEM, Kind, kind_of
+from dws.tenancy.certification import ORDERS
 from dws.tenancy.config import top_folder
-from dws.tenancy.orders import ORDERS
 from dws.tenancy.records import (
     CERTIFICATES,
     AccessKey,

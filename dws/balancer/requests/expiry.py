@@ -14,7 +14,7 @@ from typing import Final
 from dws.access.exposure import guarded_prefix
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import GUARDS_PER_STEP, BackgroundWriter, Write, is_guard_needed
-from dws.balancer.history.deploy_claims import ExpiredClaims
+from dws.balancer.history.planner import ExpiredClaims
 from dws.catalog.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import TIME_MAX

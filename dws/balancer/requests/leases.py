@@ -21,7 +21,7 @@ from dws.protocol.changed_folders import ChangedFolders
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.limits import HELD_MAX_NAMES, HOLDERS_MAX
 from dws.protocol.messages import Error, Held, Hold, Mark, ReadLoads
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import Kind, kind_of
 from dws.stores.interface import CatalogHead
 
 #: A lease renewal with no changes to report gets its reply on the first tick after this delay. That is before

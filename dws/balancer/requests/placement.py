@@ -18,7 +18,7 @@ from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.policy import draw_targets
 from dws.balancer.members.server import Server
 from dws.balancer.requests.batch import Batch
-from dws.balancer.requests.space_use import full_advice, measured_space
+from dws.balancer.requests.quotas import full_advice, measured_space
 from dws.catalog.catalog import Catalog
 from dws.catalog.tenants import DiskTenants
 from dws.errors import Full, TooFewServers, TryAgain

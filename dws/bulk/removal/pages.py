@@ -10,8 +10,7 @@ from dws.bulk.executor import EditPlan, Stages
 from dws.bulk.periods import Period
 from dws.bulk.record import BulkChange
 from dws.protocol.messages import Record
-from dws.protocol.names import MULTIPART_UPLOADS
-from dws.protocol.namespace import OBJECTS
+from dws.protocol.names import MULTIPART_UPLOADS, OBJECTS
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 

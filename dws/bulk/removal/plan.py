@@ -6,12 +6,10 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.access.policy import has_ended
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import Action, FrontEnd, Principal, has_ended
 from dws.bulk.record import BulkChange
 from dws.errors import BadName, Locked, NotConfigured, Refused
-from dws.protocol.names import checked_site
-from dws.protocol.namespace import check_changeable
+from dws.protocol.names import check_changeable, checked_site
 from dws.tenancy.app_groups import check_no_apps
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of

@@ -10,7 +10,7 @@ from typing import Final
 
 from dws.access.password_settings import setting_for
 from dws.access.public_access import PublicAccess
-from dws.access.replaced_pages import is_public
+from dws.access.visibility import is_public
 from dws.protocol.names import folders_above
 from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
 from dws.tenancy.config import ClusterConfig, PasswordSetting

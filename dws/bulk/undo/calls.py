@@ -31,7 +31,7 @@ from dws.sdk.bucket_reuse import reserve_again
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import HistoryCalls, coverage_at, folder_in
 from dws.sdk.inputs.arguments import check_version, checked_time
-from dws.sdk.secret_search import StoredFile, secret_hazards_among
+from dws.sdk.publication import StoredFile, secret_hazards_among
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import time_text

@@ -17,9 +17,8 @@ from dws.access.exposure import (
     protected_folder,
 )
 from dws.access.readers import Barrier, Reach
-from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.access.visibility import Visibility, published_at, visibility
+from dws.access.visibility import Visibility, is_public, published_at, visibility
 from dws.bulk.claim import BulkCalls
 from dws.bulk.review import NewGuards, Past, Review, exposure_hazards
 from dws.bulk.undo.audit import AuditTrail
@@ -29,8 +28,7 @@ from dws.hazards import Unsafe, exposure
 from dws.primitives.plurals import names_text
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
-from dws.protocol.names import CONFIG_PREFIX, is_below, site_of
-from dws.protocol.namespace import FILES
+from dws.protocol.names import CONFIG_PREFIX, FILES, is_below, site_of
 from dws.protocol.releases import (
     GRACE_COMPARED_MAX,
     File,
@@ -47,7 +45,7 @@ from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.secret_search import StoredFile
+from dws.sdk.publication import StoredFile
 from dws.sdk.stored_guards import guards_above
 from dws.tenancy.config import ClusterConfig, is_in_site
 from dws.tenancy.records import ROOT

@@ -20,8 +20,16 @@ from dws.primitives.grouping import grouped
 from dws.primitives.plurals import names_text
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import Locate, Located, PageVersion, VersionList, Versions, View
-from dws.protocol.names import AUDIT_PREFIX, FORMER_APPS, format_version, is_below, is_in_releases, site_of
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import (
+    AUDIT_PREFIX,
+    FORMER_APPS,
+    Kind,
+    format_version,
+    is_below,
+    is_in_releases,
+    kind_of,
+    site_of,
+)
 from dws.protocol.releases import blob_name, is_state, missing_blobs, read_manifest, read_state, state_name
 from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
@@ -29,8 +37,15 @@ from dws.sdk.history_calls import SKEW_S
 from dws.sdk.paging import pages_of, versions_of
 from dws.tenancy.audit import entry_of, first_page_at
 from dws.tenancy.config import top_folder
-from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.lifecycle import Candidate, covers, current_due_at, expiry_of, noncurrent_due_at
+from dws.tenancy.history import (
+    Candidate,
+    covers,
+    current_due_at,
+    expiry_of,
+    folder_of,
+    history_of,
+    noncurrent_due_at,
+)
 from dws.tenancy.records import DOMAINS, ROOT, Bucket, Domain, LifecycleRule
 
 _FORGOTTEN: Final = "the version of that time was purged or has expired; `dws history` lists the others"

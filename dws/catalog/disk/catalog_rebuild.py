@@ -23,8 +23,13 @@ from dws.catalog.disk.header import Header, RandomBytes, new_nonce
 from dws.errors import Full
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import expiry_after_rebuild
-from dws.runtime.files.installation_lock import installation_lock
-from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
+from dws.runtime.files.store_directory import (
+    CATALOG_NAME,
+    DirectoryLock,
+    installation_lock,
+    make_directory,
+    sync_directory,
+)
 from dws.stores.interface import CatalogEntry, KnownServer, RebuildState, StoredRevision
 from dws.stores.lmdb_space import is_out_of_space
 

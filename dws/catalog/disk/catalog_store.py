@@ -39,7 +39,6 @@ from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import encode
 from dws.runtime.files.atomic_files import retire
 from dws.runtime.files.checked_files import exists
-from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import (
     CATALOG_NAME,
     OUT_OF_SPACE,
@@ -47,6 +46,7 @@ from dws.runtime.files.store_directory import (
     DirectoryLock,
     SyncFailed,
     if_space,
+    installation_lock,
     make_directory,
     refuse_foreign,
     sync_directory,

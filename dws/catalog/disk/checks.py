@@ -1,9 +1,10 @@
-"""Full checks of a catalog and of its archive. They may run beside the process that writes the catalog."""
+"""Full checks of a catalog and its archive, which may run beside its writer, and the repair of a catalog."""
 
 import errno
+import logging
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -11,18 +12,29 @@ from typing import Final
 import lmdb
 
 from dws.catalog.disk.archive import Archive
-from dws.catalog.disk.catalog_file import FORMAT, ROWS, open_for_reading, preload, stored_format
+from dws.catalog.disk.catalog_file import (
+    FORMAT,
+    ROWS,
+    CatalogFile,
+    open_for_reading,
+    preload,
+    remove_file,
+    stored_format,
+)
+from dws.catalog.disk.catalog_rebuild import replace_catalog
+from dws.catalog.disk.findings import damage_in
 from dws.catalog.disk.header import Header
 from dws.catalog.disk.lmdb_rows import LmdbRows
-from dws.catalog.disk.snapshot import read_snapshot, write_snapshot
+from dws.catalog.disk.replay import catch_up
+from dws.catalog.disk.snapshot import read_snapshot, unpack_snapshot, write_catalog, write_snapshot
 from dws.catalog.layout import HEADER
 from dws.catalog.tables import DamagedCatalog, MemoryRows, Overlay
-from dws.errors import Full, IntegrityError
+from dws.errors import DwsError, Full, IntegrityError
 from dws.protocol.limits import MIB
 from dws.runtime.files.checked_files import evict_from_cache, exists
-from dws.runtime.files.installation_lock import installation_lock
-from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
-from dws.stores.lmdb_space import used_bytes
+from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, free_disk_bytes, installation_lock
+from dws.runtime.isolation import IsolatedProcess
+from dws.stores.lmdb_space import is_out_of_space, used_bytes
 
 #: A catalog up to this size is checked in full before it is used, which takes a fraction of a second.
 _SMALL_BYTES: Final = 16 * MIB
@@ -109,3 +121,56 @@ def archive_problem(directory: Path) -> str:
             raise
         return f"{error.filename or archive.path} cannot be read ({error.strerror})"
     return ""
+
+
+_log = logging.getLogger("dws.balancer")
+
+_REPAIRING: Final = f"{CATALOG_NAME}.repairing"
+
+
+def restore_archive(directory: Path, target: Path) -> None:
+    """Write a new catalog file from a balancer's archive, or raise IntegrityError. `directory` is only read.
+
+    Like the original, the file lacks the decisions that `journaled_groups` returns.
+    """
+    if problem := archive_problem(directory):
+        raise IntegrityError(problem)
+    unpack_snapshot(Archive(directory).snapshot, target)
+    with closing(CatalogFile(target)) as file:
+        catch_up(file, directory)
+
+
+def repair_from_archive(directory: Path) -> bool:
+    """Return False if there is no usable archive. Raises Full, or Refused if the directory is in use."""
+    return Archive(directory).snapshot.exists() and _replace(directory, restore_archive)
+
+
+def repair_from_rows(directory: Path) -> bool:
+    """Move the rows to a new file, if the damage is only in LMDB's own structures. Otherwise return False."""
+    with closing(IsolatedProcess()) as child:
+        return _replace(directory, lambda source, target: child.call(_rewrite, source, target))
+
+
+def _rewrite(directory: Path, target: Path) -> None:
+    with all_rows(directory) as (_, rows):
+        write_catalog((row for batch in rows.verified() for row in batch), target)
+    with closing(CatalogFile(target)) as file:
+        catch_up(file, directory)
+
+
+def _replace(directory: Path, write: Callable[[Path, Path], None]) -> bool:
+    with closing(DirectoryLock(directory)):
+        remove_file(target := directory / _REPAIRING)
+        try:
+            write(directory, target)
+            replace_catalog(directory, target)
+        except (DwsError, OSError, lmdb.Error) as error:
+            if is_out_of_space(error, directory):
+                raise Full(f"{directory}: not enough space to repair the catalog; free some space") from error
+            if not (isinstance(error, IntegrityError) or damage_in(error)):
+                raise
+            _log.warning("cannot repair the catalog from the files in %s: %s", directory, error)
+            return False
+        finally:
+            remove_file(target)
+    return True

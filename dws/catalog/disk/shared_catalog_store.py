@@ -20,8 +20,7 @@ from dws.catalog.disk.header import Header, RandomBytes
 from dws.catalog.disk.replay import JOURNAL_NAME, DecisionGroup
 from dws.catalog.disk.snapshot import is_snapshot, unpack_snapshot
 from dws.errors import Full, Refused
-from dws.runtime.files.installation_lock import installation_lock
-from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, make_directory
+from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, installation_lock, make_directory
 from dws.stores.interface import CatalogHead, LogEntry, LogStep, Position, RememberedBatch
 from dws.stores.lmdb_space import is_out_of_space
 

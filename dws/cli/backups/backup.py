@@ -12,14 +12,12 @@ from typing import TYPE_CHECKING
 import click
 
 from dws.auth.keys import ClusterKeys
-from dws.backup.ancestry import record
-from dws.backup.ancestry.rules import Verdict
-from dws.backup.ancestry.standing import SPARED_DAYS, Standing, standing_of
+from dws.backup import ancestry
+from dws.backup.ancestry import SPARED_DAYS, Standing, Verdict, standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter
 from dws.backup.base.manifest import BackupFooter
 from dws.backup.base.retention import Retention
-from dws.backup.create import BackupResult, back_up, prune
-from dws.backup.results import record_run
+from dws.backup.create import BackupResult, back_up, prune, record_run
 from dws.backup.schedule.control import read_state
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import (
@@ -41,7 +39,7 @@ from dws.hazards import ALLOW_LOSSES, Hazard, Unsafe
 from dws.protocol.names import BACKUP_KEY_PAGE
 from dws.protocol.roles import ADMIN
 from dws.sdk.client import Client
-from dws.tenancy.records.backup_results import MANUAL_RESULTS_PAGE
+from dws.tenancy.records.backups import MANUAL_RESULTS_PAGE
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import WriteKey
@@ -327,7 +325,7 @@ def offer_takeover(client: Client, standing: Standing, *, take_over: bool, yes: 
     if not yes and prompts.has_terminal():
         prompts.confirm_or_exit(f"take over {standing.target}?")
     try:
-        record.take_over(client, standing.target, standing.newest)
+        ancestry.take_over(client, standing.target, standing.newest)
     except NotAllowed:
         # A restored cluster may write in any case, so that a cron job with a read key survives a recovery.
         if not is_restored:

@@ -19,8 +19,8 @@ from dws.importing.iam import KeyChanges, KeyImport
 from dws.importing.iam_export import read_export
 from dws.importing.job import BucketReport, ImportJob, source_buckets
 from dws.importing.omissions import OmissionLog
-from dws.importing.settings_merge import Part, access_in
 from dws.importing.source import Source
+from dws.importing.source_settings import Part, access_in
 from dws.tenancy.records import Bucket
 
 

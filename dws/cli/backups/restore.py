@@ -10,7 +10,7 @@ from typing import Final
 import click
 import msgspec
 
-from dws.backup.ancestry.record import note_restore
+from dws.backup.ancestry import note_restore
 from dws.backup.base.interface import BackupReader
 from dws.backup.base.manifest import BackupFooter
 from dws.backup.baseline import backup_to_restore

@@ -9,8 +9,8 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
-from dws.backup.ancestry.standing import Standing
-from dws.backup.results import scheduled_bucket
+from dws.backup.ancestry import Standing
+from dws.backup.create import scheduled_bucket
 from dws.backup.schedule import control
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import check_libraries, survey_bucket
@@ -26,8 +26,7 @@ from dws.hazards import Hazard
 from dws.sdk.client import Client
 from dws.settings.moments import parse_daily_time
 from dws.tenancy.records import view_of
-from dws.tenancy.records.backup_results import BucketReport
-from dws.tenancy.records.backup_schedule import DEFAULT_SCHEDULE, BackupSchedule, Run, RunOptions
+from dws.tenancy.records.backups import DEFAULT_SCHEDULE, BackupSchedule, BucketReport, Run, RunOptions
 
 
 @examples("""

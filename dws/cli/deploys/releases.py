@@ -19,8 +19,8 @@ from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.certificates import certificate_option, wait_for_certificates
+from dws.deploy.blobs import ReleaseFile
 from dws.deploy.deploy import not_fatal
-from dws.deploy.release_files import ReleaseFile
 from dws.deploy.review import Changes
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks

@@ -5,13 +5,12 @@ from urllib.parse import quote, urlsplit
 
 from dws.cli import output
 from dws.cli.session import Session
-from dws.deploy.domains import url_on_domain
-from dws.deploy.preview_links import at_gateway, running_gateway_url
+from dws.deploy.domains import at_gateway, running_gateway_url, url_on_domain
 from dws.deploy.site import ReleaseInfo
 from dws.errors import DwsError
+from dws.protocol.addresses import is_local_name
 from dws.protocol.messages import ClusterStatus
-from dws.protocol.public_names import is_local_name
-from dws.tenancy.authorities import offer_of
+from dws.tenancy.certification import offer_of
 from dws.tenancy.records.domains import OFF, Domain
 
 

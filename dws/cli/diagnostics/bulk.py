@@ -4,7 +4,7 @@ import click
 
 from dws.cli import output
 from dws.cli.session import Session, client_command
-from dws.doctor.bulk_survey import change_document
+from dws.doctor.surveys import change_document
 
 
 @click.group(epilog="\b\nExamples:\n  dws bulk ls\n  dws bulk abandon 3fa85f6457\n")

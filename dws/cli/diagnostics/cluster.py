@@ -16,30 +16,15 @@ from dws.cli.nodes.maintenance import rebalance_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.client.tunnel import GATEWAYS_BALANCER
-from dws.doctor.backup_survey import survey_backups
-from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.contents import cluster_space
-from dws.doctor.host_survey import runs_on_hosts
 from dws.doctor.rules.app_summary import AppSummary, summarize_apps
-from dws.doctor.rules.balancers import relay_text
-from dws.doctor.rules.etcd import etcd_summary
+from dws.doctor.rules.balancers import etcd_summary, relay_text
 from dws.doctor.rules.findings import Finding
+from dws.doctor.surveys import runs_on_hosts, survey_backups, survey_bulk_changes
 from dws.errors import ConfigError, DwsError, NotFound, TimedOut, Unreachable
+from dws.protocol import messages
 from dws.protocol.capacity import is_emptied
-from dws.protocol.messages import (
-    AWAY,
-    DEAD,
-    AppGroupStatus,
-    AppStatus,
-    BalancerStatus,
-    Because,
-    Choice,
-    ClusterStatus,
-    FrontEndStatus,
-    SeparationStatus,
-    ServerStatus,
-    to_plain,
-)
+from dws.protocol.messages import BalancerStatus
 from dws.protocol.names import check_name, format_version
 from dws.protocol.places import is_configured
 from dws.protocol.urls import candidates
@@ -99,24 +84,24 @@ def _report(session: Session, client: Client, inspector: Inspector | None) -> tu
     status = client.status()
     relay, backups, bulk = client.relay, survey_backups(client, status), survey_bulk_changes(client, status)
     relay = session.gateway if relay == GATEWAYS_BALANCER else relay
-    added = {"relay": relay, "backup": to_plain(backups.health), "bulk_changes": bulk.documents}
+    added = {"relay": relay, "backup": messages.to_plain(backups.health), "bulk_changes": bulk.documents}
     space = {"space": cluster_space(status)}
     if inspector and session.cluster_has_keys and _is_known_to_run_on_hosts(client, status):
         lines = [f"backup    {backups.text or 'unknown'}", *_activity_text(status, bulk.findings)]
         text = overview_text(status, inspector.latest(client, status), lines)
     else:
         text = status_text(status, relay, backups.text, bulk.findings, session.gateway)
-    return to_plain(status) | added | space, text
+    return messages.to_plain(status) | added | space, text
 
 
-def _is_known_to_run_on_hosts(client: Client, status: ClusterStatus) -> bool:
+def _is_known_to_run_on_hosts(client: Client, status: messages.ClusterStatus) -> bool:
     try:
         return runs_on_hosts(client, status)
     except DwsError:
         return False  # The details need no catalog, and their backup line shows why it cannot be read.
 
 
-def _activity_text(status: ClusterStatus, bulk: Iterable[Finding]) -> Iterator[str]:
+def _activity_text(status: messages.ClusterStatus, bulk: Iterable[Finding]) -> Iterator[str]:
     """Yield the overview's lines about apps and work in progress, apart from what doctor calls a problem."""
     for app in summarize_apps(status.apps):
         yield f"app       {app.name} at {app.prefix}: {_app_note(app) or _states(app)}"
@@ -129,7 +114,7 @@ def _activity_text(status: ClusterStatus, bulk: Iterable[Finding]) -> Iterator[s
 
 
 def status_text(
-    status: ClusterStatus, relay: str = "", backup_text: str = "", bulk: Iterable[Finding] = (),
+    status: messages.ClusterStatus, relay: str = "", backup_text: str = "", bulk: Iterable[Finding] = (),
     tunnel: str = "",
 ) -> str:  # fmt: skip
     """Format `dws status --details`. `relay` is the balancer that forwarded the request, if any."""
@@ -178,7 +163,7 @@ def _bulk_text(findings: Iterable[Finding]) -> Iterator[str]:
         yield f"          next: {finding.next}"
 
 
-def _contents_text(status: ClusterStatus) -> list[str]:
+def _contents_text(status: messages.ClusterStatus) -> list[str]:
     """Return the lines for the pages, the kept versions, and the copies of both."""
     pages = f"stored    {output.pages_text(status.pages)}, {output.bytes_text(status.bytes_visible)}"
     count_text = "{:,}".format if status.kept_versions else output.pages_text
@@ -194,7 +179,7 @@ def _contents_text(status: ClusterStatus) -> list[str]:
     return [pages, _files_line(status), f"history   {kept}", copies]
 
 
-def _files_line(status: ClusterStatus) -> str:
+def _files_line(status: messages.ClusterStatus) -> str:
     """Return a line that divides the pages into files and internal records."""
     files = f"{output.counted(status.files, 'uploaded file')}, {output.bytes_text(status.file_bytes)}"
     records = output.counted(status.pages - status.files, "internal record")
@@ -202,10 +187,10 @@ def _files_line(status: ClusterStatus) -> str:
     return f"of these  {files}; {records}, {size}, including deployed sites"
 
 
-def _versions_text(status: ClusterStatus) -> Iterator[str]:
+def _versions_text(status: messages.ClusterStatus) -> Iterator[str]:
     """Yield a line for each dws version in use, with the nodes that run it."""
     balancers = status.balancers or [BalancerStatus("balancer", "", "", dws_version=status.dws_version)]
-    nodes: list[BalancerStatus | ServerStatus | AppStatus | FrontEndStatus]
+    nodes: list[BalancerStatus | messages.ServerStatus | messages.AppStatus | messages.FrontEndStatus]
     nodes = [*balancers, *sorted(status.servers, key=_by_name), *status.apps]
     nodes += [each for each in status.front_ends if not each.is_down]
     names: dict[str, dict[str, None]] = {}
@@ -215,13 +200,13 @@ def _versions_text(status: ClusterStatus) -> Iterator[str]:
         yield output.printable(f"{version}: {', '.join(some)}")
 
 
-def _balancers_text(status: ClusterStatus) -> str:
+def _balancers_text(status: messages.ClusterStatus) -> str:
     """Describe the role and state of each balancer. Return "" if the cluster has a single balancer."""
     if status.log:
         # Without the shared log, the responding balancer has no news of the others. It keeps acting as leader
         # until a balancer that can reach the log takes over.
         return "state unknown: " + ", ".join(each.name for each in status.balancers)
-    here = {each.name for each in status.balancers if each.state != AWAY}
+    here = {each.name for each in status.balancers if each.state != messages.AWAY}
     return ", ".join(_balancer_text(each, each.name in here) for each in status.balancers)
 
 
@@ -230,7 +215,7 @@ def _balancer_text(balancer: BalancerStatus, is_name_online: bool) -> str:
     heard = output.duration_text(balancer.heard_age_s)
     if balancer.is_preparing:
         return f"{balancer.name} preparing its catalog"
-    if balancer.state == AWAY:
+    if balancer.state == messages.AWAY:
         # If a balancer of the same name is online, the address shows which of the two is away.
         return f"{balancer.name} away{f' from {balancer.endpoint}' if is_name_online else ''} for {heard}"
     behind = f" {balancer.behind:,} entries behind" if balancer.behind else ""
@@ -238,7 +223,7 @@ def _balancer_text(balancer: BalancerStatus, is_name_online: bool) -> str:
     return f"{balancer.name} {balancer.state}{behind}{silent}"
 
 
-def _pairs_text(status: ClusterStatus) -> Iterator[str]:
+def _pairs_text(status: messages.ClusterStatus) -> Iterator[str]:
     """Yield a line for each pair of servers that cannot reach each other, up to `_PAIRS_LISTED`."""
     for pair in status.pairs[:_PAIRS_LISTED]:
         for_text = output.duration_text(pair.age_s)
@@ -247,7 +232,7 @@ def _pairs_text(status: ClusterStatus) -> Iterator[str]:
         yield f"and {output.counted(len(status.pairs) - _PAIRS_LISTED, 'more pair')}"
 
 
-def _repair_text(status: ClusterStatus) -> str:
+def _repair_text(status: messages.ClusterStatus) -> str:
     """Describe the missing replicas and the progress of their repair, or return "" if there are none."""
     repair = status.repair
     parts = []
@@ -271,7 +256,7 @@ def _repair_text(status: ClusterStatus) -> str:
     return ", ".join(parts)
 
 
-def _separation_text(status: SeparationStatus) -> str:
+def _separation_text(status: messages.SeparationStatus) -> str:
     """Describe the progress of moving replicas into separate failure domains. Return "" if there is none."""
     if not status.too_near:
         moved = f"copies are spread out, {output.pages_text(status.copied)} moved since the balancer started"
@@ -287,7 +272,7 @@ def _separation_text(status: SeparationStatus) -> str:
     return ", ".join(parts)
 
 
-def _hot_text(status: ClusterStatus) -> Iterator[str]:
+def _hot_text(status: messages.ClusterStatus) -> Iterator[str]:
     """Yield a status line for each of the busiest pages that get extra replicas because of their traffic."""
     for page in sorted(status.hot, key=lambda page: -page.visits)[:_HOT_LISTED]:
         visits = output.counted(page.visits, "visit")
@@ -296,7 +281,7 @@ def _hot_text(status: ClusterStatus) -> Iterator[str]:
         yield f"and {output.counted(len(status.hot) - _HOT_LISTED, 'more file')}"
 
 
-def _note(server: ServerStatus) -> str:
+def _note(server: messages.ServerStatus) -> str:
     notes = [server.note] if server.note else []
     if server.disk_full:
         notes.append("disk is full: the server gets no new files, but still serves its existing ones")
@@ -304,7 +289,7 @@ def _note(server: ServerStatus) -> str:
         left = f"{output.pages_text(server.to_move)}, {output.bytes_text(server.to_move_bytes)}"
         notes.append(f"draining: {left} left to move")
     elif is_emptied(server):
-        notes.append("drained: " + ("no longer needed" if server.state == DEAD else "safe to stop"))
+        notes.append("drained: " + ("no longer needed" if server.state == messages.DEAD else "safe to stop"))
     elif server.draining:
         notes.append("draining: the balancer does not know its files yet")
     if server.paused_s:
@@ -324,7 +309,7 @@ def _table_with_places(places: list[str], headings: Sequence[str], rows: Iterabl
     return output.table((*headings, "place"), placed)
 
 
-def _servers(servers: list[ServerStatus]) -> str:
+def _servers(servers: list[messages.ServerStatus]) -> str:
     """Format a table with one row per web server. The remaining statistics are only in `--json`."""
     servers = sorted(servers, key=_by_name)
     return _table_with_places(
@@ -356,7 +341,7 @@ def _servers(servers: list[ServerStatus]) -> str:
     )  # fmt: skip
 
 
-def _front_ends(front_ends: list[FrontEndStatus]) -> str:
+def _front_ends(front_ends: list[messages.FrontEndStatus]) -> str:
     """Format a table with one row per gateway, S3 gateway or console."""
     return output.table(
         ("front end", "state", "host", "address", "serves", ">beat"),
@@ -396,7 +381,7 @@ def _apps(apps: list[AppSummary]) -> str:
     )  # fmt: skip
 
 
-def _group_text(group: AppGroupStatus, apps: list[AppSummary]) -> str:
+def _group_text(group: messages.AppGroupStatus, apps: list[AppSummary]) -> str:
     names = (it.name for it in apps if it.live and (it.prefix, it.group) == (group.prefix, group.name))
     state = ", ".join(names) if group.processes else "down, so its accounts get 503"
     return output.printable(f"{group.name} of {group.prefix}, by {group.hash_by}: {state}")
@@ -420,7 +405,7 @@ def _app_note(app: AppSummary) -> str:
     return f"draining: {output.counted(app.busy, 'request')} left"
 
 
-def _by_name(server: ServerStatus) -> list[tuple[int, str]]:
+def _by_name(server: messages.ServerStatus) -> list[tuple[int, str]]:
     """Return a natural sort key for a server's name, so that web-10 comes after web-9."""
     return [(int(part), "") if part.isdecimal() else (0, part) for part in re.split(r"(\d+)", server.name)]
 
@@ -558,10 +543,10 @@ def why(session: Session, /, name: str, method: str, header: tuple[str, ...]) ->
                 raise
             raise NotFound(f"{error}; did you mean {page.record.name}?") from None
     request = {"name": name, "version": format_version(choice.version), "place": session.place}
-    session.print_result(to_plain(choice) | request, _why_text(name, choice, session.place))
+    session.print_result(messages.to_plain(choice) | request, _why_text(name, choice, session.place))
 
 
-def _why_text(name: str, reply: Because, place: str) -> str:
+def _why_text(name: str, reply: messages.Because, place: str) -> str:
     version = format_version(reply.version)
     reader = f" to a reader in {place}" if place else ""
     chosen = f"{reply.chosen} would serve it{reader}" if reply.chosen else "no server can serve it now"
@@ -578,7 +563,7 @@ def _why_text(name: str, reply: Because, place: str) -> str:
     )  # fmt: skip
 
 
-def _choice_row(choice: Choice, *, chosen: bool) -> tuple[str, ...]:
+def _choice_row(choice: messages.Choice, *, chosen: bool) -> tuple[str, ...]:
     return (
         choice.server,
         choice.state,

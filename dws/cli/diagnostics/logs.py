@@ -16,8 +16,7 @@ from dws.cli.times import since_option
 from dws.errors import BadName, NotAllowed, TimedOut, TryAgain, Unavailable, Unreachable
 from dws.host.logs.reader import read_logs
 from dws.logs.entries import Entry, RequestEntry
-from dws.logs.filters import query_of
-from dws.logs.query import DEFAULT_LIMIT, LIMIT_MAX, Query
+from dws.logs.query import DEFAULT_LIMIT, LIMIT_MAX, Query, query_of
 from dws.logs.reading import LogPage, LogRequest
 
 _POLL_INTERVAL_S: Final = 1.0

@@ -11,15 +11,14 @@ from dws.access.site_rules import Redirect
 from dws.cli.session import Session
 from dws.errors import BadRequest
 from dws.primitives.cache import Cache, Section
-from dws.protocol.addresses import SAFE_IN_PATH
+from dws.protocol.addresses import SAFE_IN_PATH, is_local_name, is_reserved_host
 from dws.protocol.limits import MIB
 from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
-from dws.protocol.public_names import is_local_name, is_reserved_host
 from dws.protocol.urls import VERSIONS, normalize_path
 from dws.routing import actions
-from dws.routing.admission import AddressList, Login, RateLimit
 from dws.routing.guards import Block, Guard, Token
 from dws.routing.matcher import Match, match
+from dws.routing.rules import AddressList, Login, RateLimit
 from dws.routing.table import Backend, compile_table
 from dws.sdk.async_client import connect_async
 from dws.sdk.transport.asyncio_runner import LoopRunner

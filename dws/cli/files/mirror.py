@@ -18,7 +18,7 @@ from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.primitives.plurals import names_text
 from dws.protocol.messages import Record
-from dws.protocol.namespace import OBJECTS
+from dws.protocol.names import OBJECTS
 from dws.runtime.spill import SpilledList
 from dws.sdk.inputs.file_scan import PlannedFile, digest_of
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse

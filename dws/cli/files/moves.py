@@ -6,9 +6,8 @@ import click
 
 from dws.bulk.edits import size_of
 from dws.bulk.executor import execute
-from dws.bulk.moves.plan import Plan
+from dws.bulk.moves.plan import Plan, plan_move
 from dws.bulk.moves.rules import Move, NeedsOption, Option
-from dws.bulk.moves.survey import plan_move
 from dws.bulk.record import Busy
 from dws.cli import exits, output, prompts, trees
 from dws.cli.files import name_hints

@@ -15,14 +15,15 @@ from dws.errors import NotFound, Refused
 from dws.hazards import Consent
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
-from dws.protocol.names import folders_above, format_version
-from dws.protocol.namespace import (
+from dws.protocol.names import (
     DATA,
     FILES,
     OBJECTS,
     RELEASES,
     Kinds,
     check_changeable,
+    folders_above,
+    format_version,
     is_releases_folder,
     kind_of,
     kinds_below,

@@ -13,8 +13,8 @@ from typing import Any
 import click
 
 from dws.access.exposure import can_protect
-from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
+from dws.access.visibility import is_public
 from dws.bulk.review import FileChange
 from dws.bulk.uploads import check_patterns, hidden_files
 from dws.cli import output, prompts, times, trees, windows
@@ -32,14 +32,19 @@ from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, script
 from dws.errors import DwsError, Refused
 from dws.hazards import Confirm, Consent
 from dws.protocol.messages import ABSENT
-from dws.protocol.names import check_name, format_version, parse_version
-from dws.protocol.namespace import check_changeable
+from dws.protocol.names import check_changeable, check_name, format_version, parse_version
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client, Progress, page_calls
 from dws.sdk.inputs.content_types import content_type
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, scan, with_page_names
-from dws.sdk.inputs.hidden_files import HiddenFiles
+from dws.sdk.inputs.file_scan import (
+    HIDDEN_PATTERNS,
+    HiddenFiles,
+    PlannedFile,
+    folder_name,
+    scan,
+    with_page_names,
+)
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig, top_folder

@@ -43,7 +43,7 @@ from dws.host.shared_settings import (
     with_settings,
 )
 from dws.primitives.pasted import decode_text
-from dws.protocol.public_names import LOCALHOST
+from dws.protocol.addresses import LOCALHOST
 from dws.settings.declarations import as_text
 from dws.settings.resolution import CONFIG_FIELDS, SETTINGS, Settings
 

@@ -14,7 +14,7 @@ from dws.host.directory import HostDirectory
 from dws.host.shared_settings import ACME_CA, PRIVATE
 
 if TYPE_CHECKING:
-    from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
+    from dws.backup.recovery import RecoveryPlan, RecoveryRequest
     from dws.backup.targets import Target
 
 recovery_options = stacked(
@@ -41,7 +41,7 @@ def recovery_request(
 ) -> "RecoveryRequest | None":
     """Return what the flags ask for, or None without --from-backup."""
     if target is not None:
-        from dws.backup.recovery.plan import RecoveryRequest
+        from dws.backup.recovery import RecoveryRequest
 
         return RecoveryRequest(target, at or "", as_of, key_file, allow_incomplete)
     if allow_incomplete or (at, as_of, key_file) != (None, None, None):
@@ -53,7 +53,7 @@ def pending_recovery(
     directory: HostDirectory, request: "RecoveryRequest", keys: Path
 ) -> "RecoveryPlan | None":
     """Check the backup and announce its recovery. Return None if this host has already recovered it."""
-    from dws.backup.recovery.plan import earlier_recovery, plan_recovery
+    from dws.backup.recovery import earlier_recovery, plan_recovery
 
     earlier = earlier_recovery(directory, request)
     if earlier and earlier.is_finished:

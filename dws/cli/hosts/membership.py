@@ -18,17 +18,17 @@ from dws.cli.session import Session
 from dws.cli.times import seconds_up_to
 from dws.doctor.reports import Answer
 from dws.errors import NotConfigured, Refused, TimedOut, TryAgain, Unavailable, Unreachable
-from dws.host.coordinator.removal import begin_removal, stranded_proxies
+from dws.host.coordinator.plan import begin_removal, stranded_proxies
 from dws.host.coordinator.steps import REPORT_TIMEOUT_S, Observation
 from dws.host.coordinator.votes import gives_up_etcd
+from dws.host.directory import refuse_unfinished_recovery
 from dws.host.joining import inviting
 from dws.host.joining.admission import VALID_MAX_S
 from dws.host.link.client import fetch_reports
-from dws.host.moving import renumbering
+from dws.host.moving import address_book
+from dws.host.overview.health import survival
 from dws.host.overview.listing import HostEntry, HostListing, listing_of
 from dws.host.overview.observe import observe
-from dws.host.overview.survival import survival
-from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.addresses import is_loopback, split_list
@@ -143,7 +143,7 @@ def renumber(session: Session, /, addresses: tuple[str, ...]) -> int:
     """
     directory, saved = saved_host(session)
     keys, given = ClusterKeys.load(directory.keys), split_list(",".join(addresses))
-    found = renumbering.renumber(saved, given, keys, session.timeout_s or _RENUMBER_TIMEOUT_S)
+    found = address_book.renumber(saved, given, keys, session.timeout_s or _RENUMBER_TIMEOUT_S)
     missing = [host.name for host in saved.hosts if all(each.id != host.id for each in found)]
     hosts = [{"name": host.name, "address": host.address, "port": host.port} for host in found]
     lines = [f"{host.name} is at {host.balancer}." for host in found]

@@ -37,13 +37,12 @@ from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.agent.output import print_line
 from dws.host.agent.scrubber import Scrubber
 from dws.host.agent.wanted import gateway_settings
-from dws.host.directory import HostDirectory
+from dws.host.directory import HostDirectory, refuse_unfinished_recovery
 from dws.host.etcd.seats import own_entry
 from dws.host.joining.discovery import discover
 from dws.host.joining.join import join
-from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, Roster
-from dws.protocol.public_names import LOCALHOST, public_names
+from dws.protocol.addresses import LOCALHOST, public_names
 from dws.runtime import collector
 from dws.runtime.log_format import log_to
 from dws.sdk.client import Progress
@@ -52,7 +51,7 @@ from patterns.address import Address
 from patterns.zeromq import interrupts
 
 if TYPE_CHECKING:
-    from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
+    from dws.backup.recovery import RecoveryPlan, RecoveryRequest
     from dws.backup.targets import Target
 
 _log = logging.getLogger("dws.host")
@@ -72,7 +71,7 @@ class RecoveryThread(threading.Thread):
     def run(self) -> None:
         try:
             # Other hosts do not load the restore, which would add to their memory use.
-            from dws.backup.recovery.completion import complete
+            from dws.backup.recovery import complete
 
             complete(self._plan, _LogReporter())
         except Exception as error:

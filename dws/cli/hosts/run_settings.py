@@ -33,16 +33,15 @@ from dws.host.agent.rollout_runner import proven_settings
 from dws.host.agent.roster_feed import unpublished
 from dws.host.agent.wanted import gateway_settings
 from dws.host.directory import HostDirectory
-from dws.host.joining.admission import address_error, port_range
-from dws.host.joining.host_list import host_list
+from dws.host.joining.admission import address_error, host_list, port_range
 from dws.host.roster import DEFAULT_PORT
 from dws.host.shared_settings import ACME_CA, GATEWAY_KEYS, LOCAL_CONFIG, PEERS, config_pairs
 from dws.primitives.pasted import decode_text
 from dws.protocol.addresses import is_wildcard, split_list
 from dws.protocol.config import PROXY
 from dws.runtime import cgroups
-from dws.runtime.files.mounts import is_anonymous_volume
 from dws.runtime.files.owners import owner_of
+from dws.runtime.files.store_directory import is_anonymous_volume
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, is_service_link
 from dws.settings.declarations import DECLARED, HOST, as_text, declared_for
 from dws.settings.parsers import workers_for

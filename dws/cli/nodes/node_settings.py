@@ -107,7 +107,7 @@ def check_http_files(values: Values) -> None:
         if certificate := certificate_of(values["tls_cert"], values["tls_key"]):
             certificate.check()
     if _access_log(values).path:
-        from dws.web.server.log_file import check_writable
+        from dws.web.server.access_log import check_writable
 
         check_writable(values["access_log"])
 
@@ -198,7 +198,7 @@ def _group(text: str) -> str:
 
 
 def _hash_by(text: str) -> str:
-    from dws.tenancy.accounts import checked_hash_by
+    from dws.tenancy.app_groups import checked_hash_by
     from dws.web.server.forwarding import HOP_BY_HOP
 
     hash_by = checked_hash_by(text)

@@ -36,8 +36,8 @@ from dws.errors import ConfigError, DwsError
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.names import normalize_prefix
-from dws.runtime.child_command import decode_argument
 from dws.runtime.log_format import log_to
+from dws.runtime.processes import decode_argument
 from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_has_keys, check_private
 from dws.web.certificates.settings import HttpsSettings
@@ -214,8 +214,7 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
         values["advertise"] = values["hostname"] or socket.gethostname()
     check_announced(values["advertise"] or values["bind"])
     check_has_keys(values)
-    from dws.web.gateway.process import CombinedProcess
-    from dws.web.gateway.settings import CombinedSettings
+    from dws.web.gateway.process import CombinedProcess, CombinedSettings
 
     settings = build(CombinedSettings, values, port=port)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
@@ -385,7 +384,7 @@ def alert_watcher(settings: str, log_level: str, lifeline: int | None) -> None:
     """Send the alerts of a cluster without hosts. The leading balancer runs this if there are receivers."""
     _prepare_process(log_level, lifeline)
     from dws.doctor.alerts.watching.process import watch
-    from dws.nodes.watcher_launcher import WatcherSettings
+    from dws.nodes.launchers import WatcherSettings
 
     watch(decode_argument(settings, WatcherSettings))
 
@@ -396,7 +395,7 @@ def backup_worker(settings: str, log_level: str, lifeline: int | None) -> None:
     """Make one scheduled backup. The leading balancer starts this when a backup is due."""
     _prepare_process(log_level, lifeline)
     from dws.backup.schedule.worker import carry_out
-    from dws.nodes.backup_launcher import WorkerSettings
+    from dws.nodes.launchers import WorkerSettings
 
     carry_out(decode_argument(settings, WorkerSettings))
 
@@ -412,8 +411,7 @@ def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline:
 
     slot = decode_argument(worker, Worker)
     if role == "gateway":
-        from dws.web.gateway.process import CombinedProcess
-        from dws.web.gateway.settings import CombinedSettings
+        from dws.web.gateway.process import CombinedProcess, CombinedSettings
 
         CombinedProcess(decode_argument(settings, CombinedSettings)).serve_as_worker(slot)
     elif role == "s3":

@@ -16,7 +16,7 @@ from dws.cli.setup import conversion, host_files, host_service, system
 from dws.cli.setup import options as flags
 from dws.cli.setup.settings_file import ENVIRONMENT_FILE, Options, variables_of
 from dws.errors import Refused
-from dws.host.joining.invitation import Invitation
+from dws.host.joining.admission import Invitation
 from dws.host.joining.network import host_name
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, own_variables
 from dws.settings.resolution import SYSTEM_FILE

@@ -17,9 +17,8 @@ import dws
 from dws.auth.keys import ClusterKeys
 from dws.cli import output
 from dws.cli.hosts.run_settings import check_address, check_settings
-from dws.cli.setup import host_files, services, system
+from dws.cli.setup import host_files, system
 from dws.cli.setup.host_plan import service_options
-from dws.cli.setup.services import BALANCER, GATEWAY, WEBSERVER, client_for, gateway_values, role_of
 from dws.cli.setup.settings_file import (
     DIRECTORY,
     ENVIRONMENT_FILE,
@@ -29,6 +28,7 @@ from dws.cli.setup.settings_file import (
     with_value,
     without_one_copy,
 )
+from dws.cli.setup.system import BALANCER, GATEWAY, WEBSERVER, client_for, gateway_values, role_of
 from dws.errors import NotConfigured, Refused
 from dws.host import shared_settings
 from dws.host.agent.options import LOOPBACK, HostOptions
@@ -139,7 +139,7 @@ def _decide(name: str) -> _Conversion:
         servers=tuple(disk.name for disk in disks), state=HostState.ACTIVE, runs_balancer=BALANCER in units,
     )  # fmt: skip
     new_ports = range(host.agent.port, host.etcd_peer.port + 1)
-    services.check_ports([Address(options.bind or host.address, port) for port in new_ports])
+    system.check_ports([Address(options.bind or host.address, port) for port in new_ports])
     roster = _roster_for(host, options, old)
     check_settings(DIRECTORY, options, roster.settings)
     servers = [(disk.name, disk.port, disk.jobs_port) for disk in disks]

@@ -17,7 +17,7 @@ from dws.hazards import Consent, Hazard, Unsafe
 if TYPE_CHECKING:
     from dws.declared.applying import Applied
     from dws.sdk.client import Client
-    from dws.tenancy.records.backup_schedule import BackupSchedule
+    from dws.tenancy.records.backups import BackupSchedule
 
 _DONE: Final = {"add": "added", "change": "changed", "remove": "removed", "mark": "marked as declared"}
 

@@ -7,8 +7,8 @@ from typing import Final
 from dws.auth.keys import ClusterKeys
 from dws.cli.setup import system
 from dws.cli.setup.options import checked_disk, quotable
-from dws.cli.setup.services import BALANCER, GATEWAY
 from dws.cli.setup.settings_file import DIRECTORY, KEYS_FILE, settings_of
+from dws.cli.setup.system import BALANCER, GATEWAY
 from dws.installation.units import HOST, UNITS
 from dws.protocol.addresses import split_list
 from dws.runtime.files.atomic_files import write_atomic

@@ -9,9 +9,9 @@ from zmq.utils import z85
 from dws.auth.keys import ClusterKeys
 from dws.cli.hosts.run_settings import check_address, check_settings, host_options
 from dws.cli.session import Session
-from dws.cli.setup import host_files, services, settings_file, system
-from dws.cli.setup.services import Front
+from dws.cli.setup import host_files, settings_file, system
 from dws.cli.setup.settings_file import ACME_CA_FILE, DIRECTORY, ENVIRONMENT_FILE, Options, settings_of
+from dws.cli.setup.system import Front
 from dws.errors import ConfigError, DwsError, Refused, Unreachable, WrongCluster
 from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
@@ -20,15 +20,14 @@ from dws.host.agent.wanted import gateway_settings
 from dws.host.disks import refuse_other_files, refuse_overlap
 from dws.host.etcd.admin import EtcdAdmin
 from dws.host.etcd.seats import own_entry
-from dws.host.joining.admission import port_range
-from dws.host.joining.invitation import Invitation
+from dws.host.joining.admission import Invitation, port_range
 from dws.host.moving.rules import moved
 from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.host.shared_settings import gateway_values
 from dws.installation.units import HOST, SHIPPED
 from dws.primitives.pasted import decode_text
 from dws.protocol.messages import ALIVE
-from dws.runtime.files.mounts import refuse_unmounted
+from dws.runtime.files.store_directory import refuse_unmounted
 from dws.settings.declarations import uses_cluster_certificates
 from dws.settings.resolution import SYSTEM_FILE
 from dws.stores.etcd.address import NO_PEERS
@@ -76,7 +75,7 @@ def make_host_plan(options: Options, recovered: dict[str, str] | None = None) ->
     held = []
     if system.is_active(HOST):
         held = _gateway_listeners(service_options(old_text, system.read(ENVIRONMENT_FILE)), shared)
-    services.check_ports(_gateway_listeners(host, shared | unpublished(DIRECTORY, host.shared)), held)
+    system.check_ports(_gateway_listeners(host, shared | unpublished(DIRECTORY, host.shared)), held)
     files = {ACME_CA_FILE: _acme_ca_text(options), SYSTEM_FILE: text}
     return HostPlan(files | {host_files.DROP_IN: host_files.drop_in_text(host.disks)}, host)
 
@@ -136,7 +135,7 @@ def _check_new(options: Options, host: HostOptions) -> None:
             f" data is lost, use --join INVITATION, or delete {host_files.DROP_IN} to start a new cluster"
         )
     ports = port_range(host.port or DEFAULT_PORT, 1 + len(host.disks))
-    services.check_ports([Address(host.bind or host.address or LOOPBACK, port) for port in ports])
+    system.check_ports([Address(host.bind or host.address or LOOPBACK, port) for port in ports])
 
 
 def _check_invitation(invitation: str) -> None:
@@ -170,7 +169,7 @@ def _check_peers(peers: str) -> None:
 def _check_copies(settings_text: str, copies: int, roster: Roster | None) -> None:
     if not system.is_active(HOST):
         raise ConfigError("--copies changes a running cluster: use it on one of its hosts, after --join")
-    servers = services.status_of(settings_of(settings_text)).servers
+    servers = system.status_of(settings_of(settings_text)).servers
     if (live := sum(server.state == ALIVE for server in servers)) < copies:
         raise DwsError(
             f"{copies} copies need {copies} live web servers, but the cluster has {live}, so uploads would"

@@ -12,37 +12,34 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys, admin_key
-from dws.backup.recovery.completion import complete
-from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
+from dws.backup.recovery import RecoveryPlan, RecoveryRequest, complete
 from dws.cli import output
 from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.nodes.node_settings import Values
 from dws.cli.progress import ProgressBar
 from dws.cli.setup import host_files, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
-from dws.cli.setup.services import Front, disable_unused_etcd, wait_for_web_servers
 from dws.cli.setup.settings_file import DIRECTORY, Options
+from dws.cli.setup.system import Front, disable_unused_etcd, wait_for_web_servers
 from dws.cli.tenancy.access_keys import print_credentials
 from dws.cli.tenancy.certificates import wait_for_hosts
 from dws.errors import DwsError, Refused
 from dws.host.agent.founding import found
 from dws.host.agent.options import HostOptions
 from dws.host.agent.wanted import gateway_settings
+from dws.host.directory import refuse_unfinished_recovery
 from dws.host.etcd.seats import can_vote
 from dws.host.joining.join import join
 from dws.host.joining.network import interface_addresses
-from dws.host.overview.health import is_settled, problems_of, without_full_disks
+from dws.host.overview.health import is_settled, problems_of, survival, without_full_disks
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
-from dws.host.overview.survival import survival
-from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, VOTERS, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import PEERS
 from dws.installation.units import HOST, systemctl
-from dws.protocol.addresses import is_loopback
+from dws.protocol.addresses import is_loopback, public_names
 from dws.protocol.messages import ALIVE, ClusterStatus
-from dws.protocol.public_names import public_names
 from dws.runtime.files.owners import as_owner
 from dws.sdk.client import Client, connect
 from dws.sdk.root_defaults import contradiction, store_root_defaults

@@ -11,8 +11,7 @@ import click
 from msgspec import to_builtins
 
 from dws.access.key_changes import ChangedRecord, KeyChanges
-from dws.access.policy import decide_right, has_ended
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import Action, FrontEnd, Principal, decide_right, has_ended
 from dws.cli import exits, output, prompts, times, windows
 from dws.cli.help_layout import CLIENT_GROUPS, examples, grouped
 from dws.cli.history_text import command_text
@@ -27,7 +26,7 @@ from dws.sdk.revocation import changes_by_key, revoke_descendants
 from dws.tenancy.audit import AuditEntry, time_text
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, AccessKey, token_of, view_of
-from dws.tenancy.records.restrictions import Restriction, Right
+from dws.tenancy.records.access_keys import Restriction, Right
 from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
 
 _grant_option = partial(click.option, metavar="PREFIX", type=windows.page_prefix, multiple=True)

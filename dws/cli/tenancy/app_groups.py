@@ -12,8 +12,7 @@ from dws.cli.session import Decorator, Session, client_command, text_command
 from dws.errors import NotConfigured
 from dws.protocol.messages import to_plain
 from dws.protocol.names import normalize_prefix
-from dws.tenancy.accounts import owner_of
-from dws.tenancy.app_groups import checked_group, without_groups
+from dws.tenancy.app_groups import checked_group, owner_of, without_groups
 
 
 def _prefix(text: str) -> str:

@@ -9,13 +9,11 @@ from typing import Final, TypeVar
 import click
 from msgspec.structs import asdict, replace
 
-from dws.access.policy import is_owner
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import Action, FrontEnd, Principal, is_owner
 from dws.access.public_access import PublicAccess
 from dws.bulk.claim import earlier_run
 from dws.bulk.removal.plan import RemovalPlan, Target
-from dws.bulk.removal.stages import carry_out
-from dws.bulk.removal.survey import survey
+from dws.bulk.removal.stages import carry_out, survey
 from dws.cli import output, prompts, times, windows
 from dws.cli.files.undo_notes import UndoNote, other_run_text
 from dws.cli.help_layout import CLIENT_GROUPS, examples, grouped

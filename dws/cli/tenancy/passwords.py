@@ -5,16 +5,15 @@ from typing import Any
 
 import click
 
-from dws.access.replaced_pages import public_prefixes
+from dws.access.visibility import public_prefixes
 from dws.cli import output, prompts, windows
 from dws.cli.help_layout import examples
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
-from dws.sdk.password_calls import new_hash
-from dws.sdk.password_review import covers_anything
+from dws.sdk.password_calls import covers_anything, new_hash
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
-from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
+from dws.tenancy.proxies import check_target, covers_proxy, resolved_prefix
 from dws.tenancy.records import DOMAINS
 from dws.tenancy.records.views import default_view
 from dws.tenancy.validation import is_dns_name

@@ -16,7 +16,7 @@ import urllib3
 
 from dws.cli import exits, output, prompts
 from dws.cli.session import Session, pass_session
-from dws.cli.setup import host_files, host_service, services, system
+from dws.cli.setup import host_files, host_service, system
 from dws.cli.setup import options as flags
 from dws.cli.setup.host_plan import this_host
 from dws.cli.setup.settings_file import DIRECTORY, settings_of
@@ -42,7 +42,7 @@ _REQUEST_TIMEOUT_S: Final = 2.0
 
 
 def is_app(unit: str) -> bool:
-    return services.role_of(unit) in ("app", "proxy")
+    return system.role_of(unit) in ("app", "proxy")
 
 
 def own_problems(units: Sequence[str]) -> list[Problem]:
@@ -67,10 +67,10 @@ def problems_elsewhere(units: Sequence[str]) -> list[str]:
         others = [host for host in seen.roster.hosts if host != this_host(seen.roster)]
         return [f"{host.name}: {problem}" for host in others for problem in problems_of(host, seen)]
     try:
-        status = services.status_of(_settings())
+        status = system.status_of(_settings())
     except DwsError as error:
-        return [] if services.BALANCER in units else [str(error)]
-    elsewhere = (it for it in status.servers if services.WEBSERVER + it.name not in units)
+        return [] if system.BALANCER in units else [str(error)]
+    elsewhere = (it for it in status.servers if system.WEBSERVER + it.name not in units)
     dead = (it.name for it in elsewhere if it.state == DEAD)
     away = (it.endpoint for it in status.balancers if it.state == AWAY)
     return [*(f"web server {it} is dead" for it in dead), *(f"the balancer at {it} is away" for it in away)]
@@ -95,7 +95,7 @@ def _problems_of_host() -> Iterator[Problem]:
 
 def _not_ready(units: Sequence[str]) -> list[str]:
     settings = _settings()
-    with services.client_for(settings, _REQUEST_TIMEOUT_S) as client:
+    with system.client_for(settings, _REQUEST_TIMEOUT_S) as client:
         return [unit for unit in units if not _is_ready(unit, settings, client)]
 
 
@@ -104,12 +104,12 @@ def _is_ready(unit: str, settings: Settings, client: Client) -> bool:
     try:
         if is_app(unit):
             return any(app.state == ALIVE and app.name in _app_names(unit) for app in client.status().apps)
-        if unit == services.GATEWAY and (plain := services.Front.of(services.gateway_values(settings)).plain):
+        if unit == system.GATEWAY and (plain := system.Front.of(system.gateway_values(settings)).plain):
             with urllib3.PoolManager(timeout=_REQUEST_TIMEOUT_S, retries=False) as pool:
                 return pool.request("GET", f"{plain.url('http')}/_dws/readyz").status == HTTPStatus.OK
-        if unit == services.BALANCER or unit.startswith(services.WEBSERVER):
-            alive = {services.WEBSERVER + it.name for it in client.status().servers if it.state == ALIVE}
-            return unit == services.BALANCER or unit in alive
+        if unit == system.BALANCER or unit.startswith(system.WEBSERVER):
+            alive = {system.WEBSERVER + it.name for it in client.status().servers if it.state == ALIVE}
+            return unit == system.BALANCER or unit in alive
     except (urllib3.exceptions.HTTPError, DwsError):
         return False
     return system.is_active(unit)

@@ -16,8 +16,7 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import Conflict, NotFound
 from dws.protocol.messages import GOVERNANCE, NULL_VERSION, ObjectLock, PageVersion
-from dws.protocol.names import format_version, name_error
-from dws.protocol.namespace import RELEASES, kind_of
+from dws.protocol.names import RELEASES, format_version, kind_of, name_error
 from dws.protocol.releases import is_state
 from dws.protocol.version_ids import UNISSUED, own_version
 from dws.runtime.spill import Sorter, difference

@@ -18,8 +18,14 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.hazards import ALLOW_SECRET, Consent
 from dws.primitives.printable import shell_word
-from dws.protocol.names import format_version, site_of
-from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
+from dws.protocol.names import (
+    RELEASES,
+    check_changeable,
+    format_version,
+    is_releases_folder,
+    kind_of,
+    site_of,
+)
 from dws.protocol.releases import is_state
 from dws.sdk.client import Client
 from dws.sdk.version_calls import find_by_id

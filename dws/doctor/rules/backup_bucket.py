@@ -6,7 +6,7 @@ from typing import Final
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.primitives.units import period_text
 from dws.tenancy.audit import time_text
-from dws.tenancy.records.backup_results import BucketReport, LockState, SpaceState
+from dws.tenancy.records.backups import BucketReport, LockState, SpaceState
 
 _NO_ACTION: Final = "no action is needed"
 _RECHECK: Final = "run `dws backup-schedule run`"

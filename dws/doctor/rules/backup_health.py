@@ -14,15 +14,18 @@ from dws.doctor.rules.findings import Finding, notice, problem
 from dws.primitives.stored_times import credible
 from dws.primitives.units import period_text
 from dws.protocol.messages import ClusterStatus, PageStat
-from dws.tenancy.records.backup_results import (
+from dws.tenancy.records.backups import (
     MANUAL_RESULTS_PAGE,
     SCHEDULED_RESULTS_PAGE,
+    STATE_PAGES,
+    BackupSchedule,
     BucketReport,
     LatestResults,
+    Run,
     RunResult,
+    ScheduleState,
     results_in,
 )
-from dws.tenancy.records.backup_schedule import STATE_PAGES, BackupSchedule, Run, ScheduleState
 
 #: The pages that `backup_health` takes, in its order.
 HEALTH_PAGES: Final = (SCHEDULED_RESULTS_PAGE, MANUAL_RESULTS_PAGE, *STATE_PAGES)

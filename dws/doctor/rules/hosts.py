@@ -7,10 +7,9 @@ from msgspec.structs import replace
 
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.doctor.rules.space import more_space_remedy
-from dws.host.etcd.versions import version_problem
-from dws.host.overview.health import problems_of, recovery_advice
+from dws.host.etcd.member import version_problem
+from dws.host.overview.health import problems_of, recovery_advice, repair_shortage, survival
 from dws.host.overview.snapshot import Snapshot
-from dws.host.overview.survival import repair_shortage, survival
 from dws.host.report import HostReport, MemoryReport, RepairReport
 from dws.host.roster import VOTERS, Host, HostState
 from dws.protocol.limits import MIB

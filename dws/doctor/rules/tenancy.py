@@ -22,9 +22,9 @@ from dws.logs.entries import Entry, RequestEntry
 from dws.logs.query import LIMIT_MAX, Query
 from dws.primitives.plurals import names_text
 from dws.primitives.printable import shell_word
+from dws.protocol.addresses import is_reserved_host
 from dws.protocol.messages import DOWN, FORBIDDEN, ClusterStatus, Record, SpaceUse
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
-from dws.protocol.public_names import is_reserved_host
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
 from dws.protocol.urls import is_rules_file
 from dws.routing.rules import RuleProxy, rule_proxies

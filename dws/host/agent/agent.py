@@ -21,9 +21,8 @@ import dws
 from dws.auth.keyring import Keyring
 from dws.catalog.disk.archive import catalog_exists
 from dws.errors import Refused
-from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.agent.handover import Handover
-from dws.host.agent.nodes import HostNodes, RecentKills, write_node_files
+from dws.host.agent.nodes import HostNodes, RecentKills, SeatMonitor, write_node_files
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
 from dws.host.agent.own_address import settle_address
@@ -34,15 +33,14 @@ from dws.host.agent.scrubber import Scrubber
 from dws.host.agent.server import AgentServer
 from dws.host.agent.wanted import Situation, wanted_nodes
 from dws.host.coordinator.runner import Coordinator
-from dws.host.directory import HostDirectory
+from dws.host.directory import HostDirectory, unfinished_recovery
 from dws.host.disks import Disks
 from dws.host.etcd import seats
 from dws.host.etcd.certificates import remove_certificates
 from dws.host.joining.discovery import discovery_server
 from dws.host.logs.collector import HostWarnings, LogCollector
+from dws.host.overview.health import survival
 from dws.host.overview.observe import observe
-from dws.host.overview.survival import survival
-from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport, MemoryReport
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore

@@ -14,10 +14,9 @@ from dws.host.directory import HostDirectory, Identity
 from dws.host.joining.network import host_name
 from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
 from dws.host.shared_settings import HOSTNAME, with_settings
-from dws.protocol.public_names import LOCALHOST
+from dws.protocol.addresses import LOCALHOST
 from dws.runtime.files.atomic_files import write_atomic
-from dws.runtime.files.mounts import refuse_unmounted
-from dws.runtime.files.store_directory import make_directory
+from dws.runtime.files.store_directory import make_directory, refuse_unmounted
 from dws.supervisor.node_group import LOCK_FILE
 
 #: What a directory may hold before it has an identity, besides empty directories.

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.host.joining.host_list import HostList
+from dws.host.joining.admission import HostList
 from dws.tenancy.provisioning import Provisions
 
 LOOPBACK: Final = "127.0.0.1"

@@ -26,8 +26,7 @@ from dws.host.coordinator.steps import (
     Steps,
     Wait,
 )
-from dws.host.etcd.member import Member, peer_url
-from dws.host.etcd.versions import parse_version, version_problem
+from dws.host.etcd.member import Member, parse_version, peer_url, version_problem
 from dws.host.roster import VOTERS, Host, HostState, Roster, Seat, Succession
 from dws.protocol.capacity import is_emptied
 

@@ -1,4 +1,4 @@
-"""An etcd member, and the decisions about it: what follows its exit, and when it is defragmented.
+"""An etcd member, and the decisions about its exits, its defragmentation and its version.
 
 A member serves no requests while it is defragmented. Members therefore take turns, and only while all are
 healthy, unless a database is about to reach its quota.
@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.host.roster import Host
+from dws.host.roster import Host, Roster
 from dws.protocol.etcd_states import is_nearly_full
 
 #: A new member preallocates two log files of 64 MB, and receives a copy of the database.
@@ -128,3 +128,54 @@ def should_defragment(
     next_id = min((each.member_id for each in healthy if each.is_fragmented), default=None)
     every_s = _SMALL_EVERY_S if own.used_bytes < _GAIN_MIN_BYTES else _ROUTINE_EVERY_S
     return next_id == own.member_id and len(healthy) == members and since_last_s >= every_s
+
+
+#: The first version with learners.
+_OLDEST: Final = (3, 4)
+#: Earlier releases of 3.5 do not save a promotion where 3.6 reads it, so 3.6 takes the voters for learners
+#: and panics (etcd-io/etcd#19557). dws adds every member but the first as a learner.
+_SAVES_PROMOTIONS: Final = (3, 5, 20)
+#: This release also repairs the rarer errors in that member list, so etcd recommends it before 3.6.
+_REPAIRS_MEMBERS: Final = (3, 5, 26)
+
+
+def parse_version(text: str) -> tuple[int, ...]:
+    """Return the three numbers of a version, or () if it is unknown."""
+    found = re.match(r"(\d+)\.(\d+)\.(\d+)", text)
+    return tuple(map(int, found.groups())) if found else ()
+
+
+def version_problem(roster: Roster, host: Host) -> str:
+    """Return sentences that say why the host's etcd cannot be a member and what to do, or "" if it can."""
+    own, cluster = parse_version(host.etcd_version), parse_version(_cluster_version(roster))
+    if not own or roster.external_peers:
+        return ""
+    start = f"{host.name} has etcd {host.etcd_version}, but"
+    if own < (needed := max(_OLDEST, cluster[:2])):
+        return f"{start} the cluster needs {_text(needed)}. Upgrade etcd on {host.name}"
+    if cluster < _OLDEST:
+        return ""
+    if own[:2] > (following := (cluster[0], cluster[1] + 1)):
+        return (
+            f"{start} the cluster runs {_text(cluster[:2])}, and etcd cannot skip a version. Install etcd"
+            f" {_text(following)} on {host.name}"
+        )
+    # A member that has a vote is stopped only for the error that is certain.
+    required = _SAVES_PROMOTIONS if host.seat and host.seat.is_voter else _REPAIRS_MEMBERS
+    if own >= (3, 6) and cluster < required:
+        return (
+            f"{start} the cluster runs {_text(cluster)}, whose list of members 3.6 misreads. First run etcd"
+            f" {_text(_REPAIRS_MEMBERS)} or a later 3.5 on all voting hosts"
+        )
+    return ""
+
+
+def _cluster_version(roster: Roster) -> str:
+    """Return the version of the cluster's etcd or, if there is none yet, of the host that would start it."""
+    if roster.etcd_id:
+        return roster.etcd_version
+    return next((host.etcd_version for host in roster.hosts if host.runs_balancer), "")
+
+
+def _text(version: tuple[int, ...]) -> str:
+    return ".".join(map(str, version))

@@ -1,21 +1,29 @@
-"""The rules by which invitations enter the roster, and admit hosts to it.
+"""The rules by which hosts enter the roster: with an invitation, or as members of --hosts.
 
-A refusal is an exception, so it changes nothing and the invitation stays valid.
+A refusal is an exception, so it changes nothing and the invitation stays valid. Its text is one word of
+lower-case letters and digits after `dws1-`, which needs no quoting. No error message contains any part of it.
+
+Of the hosts in --hosts, only the one with the lowest name founds a cluster, after all others have said that
+they are empty. Silence never counts as empty, so a host that lost its data cannot found a second cluster.
 """
 
-from collections.abc import Iterable
+import re
+from base64 import b32decode, b32encode
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, Self
 
+import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.errors import ConfigError, NotAllowed, Refused
+from dws.errors import ConfigError, NotAllowed, Refused, TryAgain, WrongCluster
 from dws.host.link.messages import Redeem
-from dws.host.roster import DISKS_OFFSET, HOSTS_MAX, Host, HostState, OpenInvitation, Roster
+from dws.host.roster import DEFAULT_PORT, DISKS_OFFSET, HOSTS_MAX, Host, HostState, OpenInvitation, Roster
 from dws.primitives.stored_times import credible, is_misdated
 from dws.protocol.addresses import endpoint_error, host_error, is_loopback, is_wildcard
-from patterns.address import Address
+from patterns.address import Address, plain_host
 
 VALID_MAX_S: Final = 7 * 86_400
 _INVITATIONS_MAX: Final = 2 * HOSTS_MAX
@@ -175,3 +183,121 @@ def with_address(roster: Roster, address: str) -> Roster:
     if host.is_address_fixed:
         raise Refused(f"{host.name} was started with --bind {host.address}; restart it with --bind {address}")
     return roster.with_host(replace(host, address=address))
+
+
+SECRET_BYTES: Final = 16
+
+_PREFIX: Final = "dws1-"
+_KEY_BYTES: Final = 32
+_CHECK_BYTES: Final = 4
+#: What terminals, mail and chat programs add to a copied line: spaces, line breaks, quotes and brackets.
+_PASTE_NOISE: Final = re.compile("[\\s\"'`\\\\<>\u00ad\u200b\u2018\u2019\u201c\u201d\ufeff]")
+
+
+@dataclass(frozen=True)
+class Invitation:
+    """The agents to ask, the cluster's public key as 32 bytes, and the secret that admits one host."""
+
+    agents: tuple[Address, ...]
+    cluster_key: bytes
+    secret: bytes = field(repr=False)
+
+    def line(self) -> str:
+        body = msgspec.msgpack.encode((self.cluster_key, self.secret, list(map(str, self.agents))))
+        return _PREFIX + b32encode(body + blake3(body).digest(_CHECK_BYTES)).decode().rstrip("=").lower()
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse a pasted invitation. Raise ConfigError if it is incomplete or altered."""
+        line = _PASTE_NOISE.sub("", text).lower()
+        if not line.startswith(_PREFIX):
+            raise ConfigError(
+                f"this is not an invitation, which starts with {_PREFIX}; `dws host invite` prints one on a"
+                " host of the cluster"
+            )
+        try:
+            return cls._decoded(line)
+        except (ValueError, msgspec.DecodeError):
+            raise ConfigError(
+                "the invitation is incomplete or altered; copy the whole line that `dws host invite` printed"
+            ) from None
+
+    @classmethod
+    def _decoded(cls, line: str) -> Self:
+        encoded = line.removeprefix(_PREFIX)
+        body = b32decode(encoded + "=" * (-len(encoded) % 8), casefold=True)[:-_CHECK_BYTES]
+        cluster_key, secret, agents = msgspec.msgpack.decode(body, type=tuple[bytes, bytes, list[str]])
+        invitation = cls(tuple(map(Address.parse, agents)), cluster_key, secret)
+        if invitation.line() != line or len(cluster_key) != _KEY_BYTES or not agents:
+            raise ValueError("wrong checksum or content")
+        return invitation
+
+
+#: The secret yields the key file, and anyone who records a handshake can test guesses offline.
+_SECRET_MIN_CHARS: Final = 32
+
+
+@dataclass(frozen=True)
+class HostList:
+    """The address of this host, the addresses of the other hosts, and the secret that they share."""
+
+    own: str
+    others: tuple[str, ...]
+    secret: str = field(repr=False)
+
+
+def host_list(hosts: Iterable[str], secret: str, address: str, machine: str) -> HostList | None:
+    """Return the list for these settings, or None if they are unset. Raise ConfigError if they are invalid.
+
+    This host is the entry that equals `address`. Without an address, it is the one with the `machine`'s name.
+    """
+    names = sorted({plain_host(host).lower() for host in hosts})
+    if not names:
+        if secret:
+            raise ConfigError("DWS_CLUSTER_SECRET needs the addresses of all hosts in DWS_HOSTS or --hosts")
+        return None
+    if len(secret := secret.strip()) < _SECRET_MIN_CHARS:
+        raise ConfigError(
+            f"--hosts needs a DWS_CLUSTER_SECRET of at least {_SECRET_MIN_CHARS} characters, but it has"
+            f" {len(secret)}; generate one with `openssl rand -hex 32`, and give it to all hosts"
+        )
+    if len(names) > HOSTS_MAX:
+        raise ConfigError(f"--hosts has {len(names)} hosts, but the limit is {HOSTS_MAX}")
+    for name in names:
+        if error := address_error(name, DEFAULT_PORT):
+            raise ConfigError(f"--hosts takes addresses without ports, separated by commas: {error}")
+    if address:
+        own = [name for name in names if name == address.lower()]
+    else:
+        own = [name for name in names if name.partition(".")[0] == machine.lower().partition(".")[0]]
+    if len(own) != 1:
+        raise ConfigError(
+            f"cannot tell which of {', '.join(names)} is this host, {address or machine}; add it to --hosts,"
+            " or name its entry with --bind"
+        )
+    return HostList(own[0], tuple(name for name in names if name not in own), secret)
+
+
+def hosts_to_join(hosts: HostList, clusters: Mapping[str, str]) -> list[str]:
+    """Return the hosts through which an empty host can join, or [] if it must found the cluster.
+
+    Args:
+        clusters: For each host that has answered, the id of its cluster, or "" if it is empty too.
+
+    Raises:
+        TryAgain: If the host must wait.
+        WrongCluster: If the other hosts belong to several clusters.
+    """
+    members = [host for host in hosts.others if clusters.get(host)]
+    if len({clusters[host] for host in members}) > 1:
+        raise WrongCluster(f"{', '.join(members)} belong to different clusters; list only one in --hosts")
+    if members:
+        return members
+    if silent := [host for host in hosts.others if host not in clusters]:
+        raise TryAgain(
+            f"there is no answer from {', '.join(silent)}, which may have the cluster's data. Start all"
+            " hosts, with the same DWS_HOSTS, DWS_CLUSTER_SECRET and --port"
+        )
+    if (first := min((hosts.own, *hosts.others))) != hosts.own:
+        raise TryAgain(f"all hosts are empty, and {first} has not founded the cluster yet")
+    return []

@@ -16,8 +16,7 @@ from blake3 import blake3
 from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed, Refused, TimedOut, TryAgain, Unreachable
 from dws.host.directory import HostDirectory
-from dws.host.joining.admission import with_new_host
-from dws.host.joining.host_list import HostList, hosts_to_join
+from dws.host.joining.admission import HostList, hosts_to_join, with_new_host
 from dws.host.joining.inviting import OpenStore, redeem
 from dws.host.joining.join import ask_to_join, join_request, save_welcome
 from dws.host.link.client import ask

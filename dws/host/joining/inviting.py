@@ -11,6 +11,8 @@ from zmq.utils import z85
 from dws.auth.keys import ClusterKeys
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain
 from dws.host.joining.admission import (
+    SECRET_BYTES,
+    Invitation,
     address_error,
     admitted,
     choose_address,
@@ -19,7 +21,6 @@ from dws.host.joining.admission import (
     with_address,
     with_invitation,
 )
-from dws.host.joining.invitation import SECRET_BYTES, Invitation
 from dws.host.joining.network import connection_error, interface_addresses, listening
 from dws.host.link.client import fetch_reports
 from dws.host.link.messages import Redeem

@@ -16,8 +16,7 @@ from zmq.utils import z85
 from dws.auth.keys import ClusterKeys
 from dws.errors import ConfigError, Refused, TimedOut, TryAgain, Unreachable, WrongCluster, from_code
 from dws.host.directory import HostDirectory, Identity
-from dws.host.joining.admission import address_error, host_id_of, port_range
-from dws.host.joining.invitation import Invitation
+from dws.host.joining.admission import Invitation, address_error, host_id_of, port_range
 from dws.host.joining.network import address_towards, connection_error, host_name, listening
 from dws.host.link.client import ask
 from dws.host.link.messages import Failure, Redeem, Welcome

@@ -2,9 +2,8 @@
 
 from msgspec import Struct
 
-from dws.host.overview.health import health_of, is_leader, problems_of, recovery_advice, roles_of
+from dws.host.overview.health import health_of, is_leader, problems_of, recovery_advice, roles_of, survival
 from dws.host.overview.snapshot import Snapshot
-from dws.host.overview.survival import survival
 from dws.host.roster import Host
 from dws.protocol.messages import DEAD, JOINING
 

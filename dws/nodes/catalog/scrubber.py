@@ -18,9 +18,15 @@ from dws.catalog.disk import freshness
 from dws.catalog.disk.archive import REBUILD_COST, Archive
 from dws.catalog.disk.catalog_file import UNREADABLE
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
-from dws.catalog.disk.checks import archive_problem, check_at_start, check_catalog, renew_snapshot
+from dws.catalog.disk.checks import (
+    archive_problem,
+    check_at_start,
+    check_catalog,
+    renew_snapshot,
+    repair_from_archive,
+    repair_from_rows,
+)
 from dws.catalog.disk.findings import clear_findings, damage_at, damage_in, finding, record_finding
-from dws.catalog.disk.repair import repair_from_archive, repair_from_rows
 from dws.catalog.tables import DamagedCatalog
 from dws.errors import DwsError, Full, Refused
 from dws.protocol.limits import MIB

@@ -1,8 +1,13 @@
-"""Directory helpers shared by the page store and the catalog: create, lock, sync, and open LMDB."""
+"""The directory of a page store or a catalog: check its mount, create, lock, sync, and open LMDB.
+
+The installation lock keeps other processes from opening a catalog or an index while its file is replaced. A
+reader could otherwise pair the old file with LMDB's new lock file, which would then mislead the writer.
+"""
 
 import errno
 import logging
 import os
+import re
 import stat
 import sys
 from collections.abc import Iterator
@@ -319,3 +324,60 @@ def open_environment(path: Path, *, map_bytes: int, databases: int, readahead: b
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path)) from error
     except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError) as error:
         raise Refused(f"{path} is not a valid dws store: {error}") from error
+
+
+@contextmanager
+def installation_lock(directory: Path, *, is_reader: bool = False, waits: bool = True) -> Iterator[None]:
+    """Lock a store's directory, which readers can share. Without `waits`, raise BlockingIOError if taken."""
+    if sys.platform == "win32":
+        # Windows does not replace a file that is open.
+        yield
+        return
+    import fcntl
+
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        mode = fcntl.LOCK_SH if is_reader else fcntl.LOCK_EX
+        fcntl.flock(descriptor, mode if waits else mode | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+_EXPECTED: Final = Path("/etc/fstab")
+_MOUNTED: Final = Path("/proc/self/mounts")
+_MOUNT_INFO: Final = Path("/proc/self/mountinfo")
+_ESCAPE: Final = re.compile(r"\\([0-7]{3})")
+
+
+def refuse_unmounted(directory: Path) -> None:
+    """Raise Refused if a link or /etc/fstab puts the directory on a file system that is not mounted."""
+    if directory.is_symlink() and not directory.exists():
+        raise Refused(
+            f"{directory} is a link to {directory.readlink()}, which is missing: mount its disk, or create"
+            " that directory"
+        )
+    expected, mounted = _mount_point(directory, _EXPECTED), _mount_point(directory, _MOUNTED)
+    if expected and mounted and not mounted.is_relative_to(expected):
+        raise Refused(
+            f"{directory} belongs on the disk at {expected}, which is not mounted: mount it, or remove it"
+            f" from {_EXPECTED}"
+        )
+
+
+def is_anonymous_volume(directory: Path) -> bool:
+    """Return True if the directory is a volume that Docker or Podman has created for one container."""
+    if not os.access(_MOUNT_INFO, os.R_OK):
+        return False
+    source_and_target = rf"/[0-9a-f]{{64}}/_data {re.escape(str(directory))} "
+    return re.search(source_and_target, os.fsdecode(_MOUNT_INFO.read_bytes())) is not None
+
+
+def _mount_point(directory: Path, table: Path) -> Path | None:
+    """Return the innermost mount point of the table that contains the directory, or None if it is unknown."""
+    if not os.access(table, os.R_OK):
+        return None
+    rows = (line.split() for line in os.fsdecode(table.read_bytes()).splitlines())
+    fields = (row[1] for row in rows if len(row) > 1 and not row[0].startswith("#"))
+    points = (Path(_ESCAPE.sub(lambda match: chr(int(match[1], 8)), field)) for field in fields)
+    return max(filter(directory.resolve().is_relative_to, points), default=None)

@@ -21,8 +21,7 @@ from dws.protocol.limits import (
     TIME_MAX,
 )
 from dws.protocol.messages import ContentType, ObjectLock, Span, Time
-from dws.protocol.names import check_name
-from dws.protocol.namespace import DATA, Kinds, kinds_below
+from dws.protocol.names import DATA, Kinds, check_name, kinds_below
 from dws.protocol.places import parse_place
 from dws.sdk.inputs.signatures import converted
 from dws.sdk.inputs.sources import OpenFile, SizedStream

@@ -1,4 +1,4 @@
-"""Scans files and directories, and plans the page that each file becomes.
+"""Scans files and directories, leaves out the hidden ones, and plans the page that each file becomes.
 
 A directory's contents go under the prefix, as with `cp -r directory/. prefix`. A single file goes under the
 prefix by its own name. Symbolic links (unless followed), special files and invalid names are all reported
@@ -9,17 +9,17 @@ import os
 import re
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
 
 from dws.errors import BadName, DwsError
+from dws.primitives.plurals import names_text
 from dws.primitives.printable import printable
 from dws.protocol.limits import CHUNK_BYTES, GIB, PAGE_MAX_BYTES
-from dws.protocol.names import check_name, name_error
-from dws.protocol.namespace import SYSTEM, kind_of
+from dws.protocol.names import SYSTEM, check_name, kind_of, name_error
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 from dws.sdk.inputs.local_names import composed, is_link
 
@@ -247,3 +247,48 @@ def with_page_names(paths: Iterable[str], files: Iterable[PlannedFile]) -> set[s
     """Return some paths, and the page names of those that are the local path of a file."""
     local = set(map(os.path.abspath, names := set(paths)))
     return names.union(it.name for it in (files if local else ()) if os.path.abspath(it.path) in local)
+
+
+class HiddenFiles:
+    """A filter for hidden files, and the record of those that it has left out.
+
+    Args:
+        exclude: The user's patterns. One such as `!.htaccess` includes that hidden file.
+        is_public: Returns False for a page name that no visitor can read. Such a file is not left out.
+    """
+
+    def __init__(
+        self, exclude: Sequence[str] = (), is_public: Callable[[str], bool] = lambda name: True, *,
+        include_hidden: bool = False,
+    ) -> None:  # fmt: skip
+        self._exclude, self._is_public, self._include_hidden = exclude, is_public, include_hidden
+        self.files: list[PlannedFile] = []
+        self._names: set[str] = set()
+
+    @cached_property
+    def _patterns(self) -> IgnorePatterns:
+        return IgnorePatterns((*HIDDEN_PATTERNS, *self._exclude))
+
+    @property
+    def names(self) -> list[str]:
+        """The page names of the files and of the outermost folders that were left out."""
+        return sorted(it for it in self._names if f"{it}/" not in self._names)
+
+    def skips(self, relative: str, file: PlannedFile) -> bool:
+        """Return True to leave out a file or folder, given its path below what the user has named."""
+        if self._include_hidden or not (outermost := hidden_among([f"/{relative}"])):
+            return False
+        if not (self._is_public(file.name) and self._patterns.covers(relative)):
+            return False
+        self.files.append(file)
+        self._names.add(file.name.removesuffix(f"/{relative}") + outermost[0])
+        return True
+
+    def without(self, files: Iterable[PlannedFile], folder: str) -> list[PlannedFile]:
+        """Return the files that remain among those for a folder, which has no trailing slash."""
+        return [it for it in files if not self.skips(it.name.removeprefix(f"{folder}/"), it)]
+
+    def report(self, tell: Callable[[str], None]) -> None:
+        if self._names:
+            advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
+            tell(f"left out hidden files: {names_text(self.names)}; {advice}")

@@ -16,8 +16,7 @@ import msgspec
 import zmq
 
 from dws.auth.keys import ClientKey
-from dws.client.balancers import SURVEY
-from dws.client.known_balancers import SURVEY_TIMEOUT_S, KnownBalancers, Learned
+from dws.client.balancers import SURVEY, SURVEY_TIMEOUT_S, KnownBalancers, Learned
 from dws.errors import DwsError
 from dws.protocol import messages
 from dws.protocol.addresses import split_list

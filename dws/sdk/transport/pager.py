@@ -11,7 +11,7 @@ from typing import Final, Generic, Self, TypeVar
 from msgspec.structs import replace
 
 from dws.protocol.messages import List, Listing, Record, VersionList, Versions
-from dws.protocol.namespace import ALL_KINDS, Kinds, kind_of, unwanted_folder
+from dws.protocol.names import ALL_KINDS, Kinds, kind_of, unwanted_folder
 from dws.sdk.transport.thread_runner import complete
 
 _Request = TypeVar("_Request", List, Versions)

@@ -14,45 +14,15 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.balancer.core.effects import Rebuilt
+from dws.balancer.core.events import Rebuilt
 from dws.catalog.rebuild_state import state_after
 from dws.catalog.tables import MemoryRows
 from dws.errors import Full, Stale
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, LOCATE_MAX_NAMES, MANIFEST_BUCKETS
 from dws.protocol.messages import Change, Dropped, Record, Wiped
 from dws.protocol.names import bucket_of, page_key, record_hash
-from dws.stores.interface import (
-    GOOD,
-    NOT_THERE,
-    UNREADABLE,
-    WRONG,
-    CatalogEntry,
-    CatalogHead,
-    Decision,
-    DiscardStaged,
-    DropRecords,
-    EraseStep,
-    Identity,
-    KeepCursor,
-    KnownServer,
-    LinkStaged,
-    LogStep,
-    OpResult,
-    PageChange,
-    PageStoreOp,
-    Part,
-    Position,
-    RebuildState,
-    Remember,
-    RememberedBatch,
-    SavedTime,
-    SetAside,
-    StoreBatch,
-    StoredRevision,
-    StoreUsage,
-    TakeBack,
-    WriteStaged,
-)
+from dws.stores import interface
+from dws.stores.interface import OpResult, RememberedBatch, StoreUsage
 
 MASK_64: Final = (1 << 64) - 1
 BIG_BYTES: Final = 1 << 40
@@ -69,7 +39,7 @@ class PageDisk:
 
     def __init__(self, rng: Random, quota_bytes: int = BIG_BYTES, log_max: int = 1000) -> None:
         self.rng = rng
-        self.identity = Identity(rng.randbytes(16), 0)
+        self.identity = interface.Identity(rng.randbytes(16), 0)
         self.quota_bytes = quota_bytes
         self.log_max = log_max
         self.fsync_factor = 1.0
@@ -92,7 +62,7 @@ class PageDisk:
         self._sums = [0] * MANIFEST_BUCKETS
         self._buckets: dict[int, dict[bytes, tuple[str, int]]] = {}
         """An index for listing the stored pages in order: hash bucket → sort key → (page name, version)."""
-        self._unsynced: list[PageStoreOp] = []
+        self._unsynced: list[interface.PageStoreOp] = []
         self.restart()
 
     def restart(self) -> None:
@@ -159,31 +129,31 @@ class PageDisk:
 
     # The next methods implement PageChecker.
 
-    def check(self, parts: Sequence[Part]) -> list[int]:
+    def check(self, parts: Sequence[interface.Part]) -> list[int]:
         return [self._check(part) for part in parts]
 
-    def _check(self, part: Part) -> int:
+    def _check(self, part: interface.Part) -> int:
         held = self.held.get((part.name, part.version))
         if held is None:
-            return NOT_THERE
+            return interface.NOT_THERE
         if (part.name, part.version) in self.unreadable:
-            return UNREADABLE
+            return interface.UNREADABLE
         chunks = len(held.digests) // 32 or 1
         for chunk in range(part.chunk, min(chunks, part.chunk + part.chunks)):
             data = held.data[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES]
             expected = held.digests[32 * chunk : 32 * chunk + 32] or held.record.digest
             if blake3(data).digest() != expected:
-                return WRONG
-        return GOOD
+                return interface.WRONG
+        return interface.GOOD
 
     def read_back(self) -> None:
         """Do nothing. A real web server tests here that its disk is readable; a simulated disk always is."""
 
-    def commit(self, ops: Sequence[PageStoreOp]) -> list[OpResult]:
+    def commit(self, ops: Sequence[interface.PageStoreOp]) -> list[OpResult]:
         self.write(ops)
         return self.sync()
 
-    def write(self, ops: Sequence[PageStoreOp]) -> None:
+    def write(self, ops: Sequence[interface.PageStoreOp]) -> None:
         """Begin a commit on the simulated disk. The operations take effect only when `sync` is called."""
         self._unsynced = list(ops)
 
@@ -192,41 +162,41 @@ class PageDisk:
         unsynced, self._unsynced = self._unsynced, []
         return [self._apply(op) for op in unsynced]
 
-    def _apply(self, op: PageStoreOp) -> OpResult:
+    def _apply(self, op: interface.PageStoreOp) -> OpResult:
         match op:
-            case Remember():
+            case interface.Remember():
                 decision = max(op.decision, self.identity.decision)
                 self.identity = replace(
                     self.identity, cluster=op.cluster, start_epoch=op.start_epoch,
                     start_nonce=op.start_nonce, decision=decision, buckets_stamp=op.buckets_stamp,
                 )  # fmt: skip
                 return OpResult()
-            case WriteStaged():
+            case interface.WriteStaged():
                 return self._stage(op)
-            case LinkStaged():
+            case interface.LinkStaged():
                 return self._link(op)
-            case DiscardStaged():
+            case interface.DiscardStaged():
                 for handle in op.handles:
                     self.staged.pop(handle, None)
                 return OpResult()
-            case KeepCursor():
+            case interface.KeepCursor():
                 self._cursor = op.cursor
                 return OpResult()
-            case EraseStep():
+            case interface.EraseStep():
                 return OpResult(wiped=Wiped(b""))
-            case SetAside():
+            case interface.SetAside():
                 return self._set_aside(op)
-            case TakeBack():
+            case interface.TakeBack():
                 return self._take_back(op)
         if (op.incarnation, op.epoch) != (self.identity.incarnation, self.identity.start_epoch):
             text = "stale write: this server (incarnation) or the balancer (epoch) has restarted since"
             return OpResult(code="stale", text=text)
-        result = self._store(op) if isinstance(op, StoreBatch) else self._drop(op)
+        result = self._store(op) if isinstance(op, interface.StoreBatch) else self._drop(op)
         if not result.code:
             self.identity = replace(self.identity, decision=max(op.decision, self.identity.decision))
         return result
 
-    def _stage(self, op: WriteStaged) -> OpResult:
+    def _stage(self, op: interface.WriteStaged) -> OpResult:
         staged = self.staged.setdefault(op.handle, bytearray())
         if isinstance(staged, bytes):
             return OpResult(code="bad-request", text="cannot write to an upload that links to a stored page")
@@ -240,10 +210,10 @@ class PageDisk:
             staged[op.offset : op.offset + len(op.data)] = op.data
         return OpResult()
 
-    def _link(self, op: LinkStaged) -> OpResult:
+    def _link(self, op: interface.LinkStaged) -> OpResult:
         key = op.part.name, op.part.version
         # Also refuse a page that was corrupted after its check: a simulated fault must damage only one page.
-        if self._check(op.part) != GOOD or (op.is_last and key in self.rotten):
+        if self._check(op.part) != interface.GOOD or (op.is_last and key in self.rotten):
             return OpResult(code="not-held", text="the page to link to is missing or corrupt on this server")
         if self.held[key].record.size > self.usage().bytes_free:
             return OpResult(code="full", text="over the quota")
@@ -251,7 +221,7 @@ class PageDisk:
             self.staged[op.handle] = self.held[key].data
         return OpResult()
 
-    def _store(self, op: StoreBatch) -> OpResult:
+    def _store(self, op: interface.StoreBatch) -> OpResult:
         missing = [blob for blob in op.blobs if (blob.record.name, blob.record.version) not in self.held]
         if sum(len(blob.data) for blob in missing if blob.data is not None) > self.usage().bytes_free:
             return OpResult(code="full", text="over the quota")
@@ -275,23 +245,23 @@ class PageDisk:
             self.staged.pop(blob.staged, None)
         return self._change(found, [])
 
-    def _drop(self, op: DropRecords) -> OpResult:
+    def _drop(self, op: interface.DropRecords) -> OpResult:
         named = {(each.name, each.version): each for each in op.records}
         return self._change([], [each for key, each in named.items() if key in self.held])
 
-    def _set_aside(self, op: SetAside) -> OpResult:
+    def _set_aside(self, op: interface.SetAside) -> OpResult:
         gone = []
         for page in op.pages:
             key = (page.name, page.version)
-            verdict = self._check(Part(page.name, page.version, page.chunk, 1))
-            if verdict == WRONG or (verdict == UNREADABLE and page.even_if_unreadable):
+            verdict = self._check(interface.Part(page.name, page.version, page.chunk, 1))
+            if verdict == interface.WRONG or (verdict == interface.UNREADABLE and page.even_if_unreadable):
                 # A small page is copied to the quarantine, which is impossible if it is unreadable.
-                is_kept = verdict == WRONG or self.held[key].record.size > INLINE_MAX_BYTES
+                is_kept = verdict == interface.WRONG or self.held[key].record.size > INLINE_MAX_BYTES
                 self.aside[key] = self.held[key] if is_kept else replace(self.held[key], data=b"")
                 gone.append(Dropped(page.name, page.version))
         return self._change([], gone)
 
-    def _take_back(self, op: TakeBack) -> OpResult:
+    def _take_back(self, op: interface.TakeBack) -> OpResult:
         self._is_taking_back = not self._is_taking_back
         keys = self.aside.keys() - self.held.keys() - self.unreadable
         if self._is_taking_back:
@@ -359,32 +329,32 @@ class CatalogDisk:
         self.cluster = rng.randbytes(16)
         self.epoch = 0
         self.rebuilt = False
-        self.rebuild_state: RebuildState | None = None
+        self.rebuild_state: interface.RebuildState | None = None
         self.full = False
         self.decision = 0
         self.starts: set[tuple[int, int]] = set()
         self.pages: dict[str, Record] = {}
-        self.history: dict[tuple[str, int], StoredRevision] = {}
+        self.history: dict[tuple[str, int], interface.StoredRevision] = {}
         self.batches: dict[bytes, RememberedBatch] = {}
-        self.servers: list[KnownServer] = []
+        self.servers: list[interface.KnownServer] = []
         self.last_number = 0
-        self.time: SavedTime | None = None
-        self.decisions: list[Decision] = []
+        self.time: interface.SavedTime | None = None
+        self.decisions: list[interface.Decision] = []
         """All changes that were committed to this catalog, oldest first."""
         self.rows = MemoryRows()
         """The last checkpoint of the balancer. `pages` and `history` are an independent model of it."""
-        self.head: CatalogHead
-        self._unsynced: list[Decision] = []
+        self.head: interface.CatalogHead
+        self._unsynced: list[interface.Decision] = []
 
-    def open(self) -> CatalogHead:
+    def open(self) -> interface.CatalogHead:
         self.epoch += 1
         # With a small nonce, versions count from 1, which keeps transcripts readable.
         nonce = self.rng.getrandbits(63) >> 35
         self.starts.add((self.epoch, nonce))
         return self._renew_head(nonce)
 
-    def _renew_head(self, nonce: int) -> CatalogHead:
-        self.head = CatalogHead(
+    def _renew_head(self, nonce: int) -> interface.CatalogHead:
+        self.head = interface.CatalogHead(
             self.cluster, self.epoch, nonce, self.decision, list(self.servers), self.rebuilt,
             self.last_number, self.rebuild_state, time=self.time,
         )  # fmt: skip
@@ -415,7 +385,7 @@ class CatalogDisk:
         disk.history = {(each.name, each.revision.version): each for each in effect.history}
         return disk
 
-    def load(self) -> Iterator[CatalogEntry]:
+    def load(self) -> Iterator[interface.CatalogEntry]:
         return iter([*self.pages.values(), *self.history.values()])
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
@@ -425,7 +395,7 @@ class CatalogDisk:
     def knows_start(self, epoch: int, nonce: int) -> bool:
         return (epoch, nonce) in self.starts
 
-    def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
+    def commit(self, decisions: Sequence[interface.Decision], epoch: int) -> None:
         self.write(decisions, epoch)
         self.sync()
 
@@ -433,7 +403,7 @@ class CatalogDisk:
         """Do nothing. A real catalog does disk maintenance here, which the simulated one does not need."""
         return None
 
-    def write(self, decisions: Sequence[Decision], epoch: int) -> None:
+    def write(self, decisions: Sequence[interface.Decision], epoch: int) -> None:
         """Begin writing catalog changes. Raise if the disk is full or the balancer has restarted since."""
         if epoch != self.epoch:
             raise Stale(f"cannot write: the catalog was reopened (epoch {self.epoch}, not {epoch})")
@@ -447,7 +417,7 @@ class CatalogDisk:
         for decision in decisions:
             self.decide(decision)
 
-    def decide(self, decision: Decision) -> None:
+    def decide(self, decision: interface.Decision) -> None:
         """Apply one committed change (pages put or removed, or a server added or removed) to the catalog."""
         assert decision.number == self.decision + 1, "catalog changes must be numbered consecutively"
         self.decision = decision.number
@@ -470,7 +440,7 @@ class CatalogDisk:
         self.servers += [known] if known else []
         self.last_number = max([self.last_number, *(each.number for each in self.servers)])
 
-    def _change_history(self, name: str, change: PageChange) -> None:
+    def _change_history(self, name: str, change: interface.PageChange) -> None:
         before = self.pages.get(name)
         if change.restored_at:
             restored = self.history[name, change.current].record
@@ -481,7 +451,7 @@ class CatalogDisk:
             record = before if stored is None or revision.version == change.kept else stored.record
             if revision.is_current or revision.is_marker:
                 record = None
-            self.history[name, revision.version] = StoredRevision(name, revision, record)
+            self.history[name, revision.version] = interface.StoredRevision(name, revision, record)
         if change.retagged:
             version, packed_extra = change.retagged
             kept = self.history[name, version]
@@ -492,7 +462,7 @@ class CatalogDisk:
         for version in change.purged:
             del self.history[name, version]
 
-    def crash(self) -> list[Decision]:
+    def crash(self) -> list[interface.Decision]:
         """Simulate a crash during a commit. Return the catalog changes that survived: either all or none."""
         unsynced = self._unsynced
         if self.rng.random() < 0.5:
@@ -511,21 +481,21 @@ class SharedCatalogDisk(CatalogDisk):
     def __init__(self, rng: Random, clock: Callable[[], float] = lambda: 0.0) -> None:
         super().__init__(rng, clock)
         self.cluster = b""
-        self.position = Position()
+        self.position = interface.Position()
         self.nonce = 0
-        self._steps: list[LogStep] = []
+        self._steps: list[interface.LogStep] = []
         self._coming: dict[bytes, RememberedBatch] = {}
         self._renew_head(self.nonce)
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         return self._coming.get(batch) or super().outcome(batch)
 
-    def coming(self, steps: Sequence[LogStep]) -> None:
+    def coming(self, steps: Sequence[interface.LogStep]) -> None:
         for step in steps:
             for each in step.entry.decisions:
                 self._coming[each.batch] = RememberedBatch(each.version, self.clock() + each.keep_s)
 
-    def write_steps(self, steps: Sequence[LogStep]) -> None:
+    def write_steps(self, steps: Sequence[interface.LogStep]) -> None:
         """Begin writing page catalog changes, read from the balancers' shared log in etcd, to this simulated
         disk. They become durable when `sync` is called. If the disk is full, raise Full and change nothing.
         """
@@ -549,7 +519,7 @@ class SharedCatalogDisk(CatalogDisk):
             self.position = step.position
         self._renew_head(self.nonce)
 
-    def crash(self) -> list[Decision]:
+    def crash(self) -> list[interface.Decision]:
         """Simulate a balancer crash during a disk write: all or none of its catalog changes survive."""
         if self.rng.random() < 0.5:
             self.sync()

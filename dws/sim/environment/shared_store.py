@@ -16,7 +16,7 @@ from math import inf
 from random import Random
 from typing import Final
 
-from dws.balancer.core.effects import Transact
+from dws.balancer.core.events import Transact
 from dws.balancer.ha.election import LANES
 from dws.stores.shared_log import (
     Delete,

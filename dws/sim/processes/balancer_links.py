@@ -5,8 +5,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from dws.client.balancers import SURVEY
-from dws.client.known_balancers import SURVEY_TIMEOUT_S, KnownBalancers, Learned
+from dws.client.balancers import SURVEY, SURVEY_TIMEOUT_S, KnownBalancers, Learned
 from dws.protocol.messages import decode_reply, encode
 from dws.sim.processes.nodes import BEATS_PORT, CLIENTS_PORT, SERVERS_PORT, Calls, Node, NodeEnvironment
 from dws.webserver.balancer_slots import BalancerSlots

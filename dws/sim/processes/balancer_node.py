@@ -5,26 +5,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.core.effects import (
-    Ask,
-    CheckCatalog,
-    Connect,
-    Disconnect,
-    HurryCheck,
-    Persist,
-    Push,
-    Rebuilt,
-)
-from dws.balancer.core.events import (
-    CatalogChecked,
-    ClientAsked,
-    LinkDown,
-    LinkUp,
-    Persisted,
-    ServerAsked,
-    Tick,
-    Unanswered,
-)
+from dws.balancer.core import events
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.request_router import Forward, Machine, RequestRouter, SendReply
 from dws.catalog.catalog import Catalog
@@ -82,19 +63,19 @@ class SimBalancerNode(Node):
         self.rebuilds = False
         """If True, the next start rebuilds the catalog from the web servers, as --rebuild does."""
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
-            ClientAsked: self.handle,
-            ServerAsked: self._heard,
+            events.ClientAsked: self.handle,
+            events.ServerAsked: self._heard,
             SendReply: self._do_reply,
             Forward: self._do_forward,
             Answer: lambda effect: self._do_reply(self.front.resolve(effect)),
-            Push: self._do_push,
-            Ask: self._do_ask,
-            Persist: self._do_persist,
-            CheckCatalog: lambda effect: self.host.after(_CHECK_S, self._check_catalog),
-            HurryCheck: lambda effect: None,
-            Connect: self._do_connect,
-            Disconnect: lambda effect: self._unlink(effect.server),
-            Rebuilt: self._do_rebuilt,
+            events.Push: self._do_push,
+            events.Ask: self._do_ask,
+            events.Persist: self._do_persist,
+            events.CheckCatalog: lambda effect: self.host.after(_CHECK_S, self._check_catalog),
+            events.HurryCheck: lambda effect: None,
+            events.Connect: self._do_connect,
+            events.Disconnect: lambda effect: self._unlink(effect.server),
+            events.Rebuilt: self._do_rebuilt,
             Log: lambda effect: self.world.note(self.name, effect.level, effect.text),
         }
 
@@ -127,7 +108,7 @@ class SimBalancerNode(Node):
     def _check_catalog(self) -> None:
         if self.is_damaged:
             raise DamagedCatalog("the catalog has failed a full check")
-        self.handle(CatalogChecked())
+        self.handle(events.CatalogChecked())
 
     def begin(self) -> None:
         world = self.world
@@ -196,7 +177,7 @@ class SimBalancerNode(Node):
             for step in self.front.poll(self.now):
                 self._perform_by[type(step)](step)
             wall = self.wall_clock.read(self.now) if self.world.has_wall_clock else 0.0
-            self.handle(Tick(wall, self.front.may_be_deposed()))
+            self.handle(events.Tick(wall, self.front.may_be_deposed()))
             self.saved_tables.poll()
 
     def handle(self, event: Any) -> None:
@@ -229,7 +210,7 @@ class SimBalancerNode(Node):
         if step := self.front.server_asked(peer, frame, body, self.now):
             self._perform_by[type(step)](step)
 
-    def _heard(self, event: ServerAsked) -> None:
+    def _heard(self, event: events.ServerAsked) -> None:
         self.world.observer.heard(event.message)
         self.handle(event)
 
@@ -243,13 +224,13 @@ class SimBalancerNode(Node):
         if owner is self.front:
             self._do_reply(self.front.relayed(tag, body))
         elif owner is self.machine:
-            self.handle(Unanswered(tag) if body is None else self.front.answered(tag, body))
+            self.handle(events.Unanswered(tag) if body is None else self.front.answered(tag, body))
 
     def _persisted(self, decision: Decision, result: None) -> None:
-        self.handle(Persisted(decision.number))
+        self.handle(events.Persisted(decision.number))
 
     def _linked(self, server: int, came_up: bool) -> None:
-        self.handle(LinkUp(server) if came_up else LinkDown(server))
+        self.handle(events.LinkUp(server) if came_up else events.LinkDown(server))
         self.arm()
 
     def _do_reply(self, effect: SendReply) -> None:
@@ -262,7 +243,7 @@ class SimBalancerNode(Node):
         leader = effect.passed.leader.replace(f":{CLIENTS_PORT}", f":{SERVERS_PORT}")
         self.calls.call(leader, effect.body, (self.front, effect), self.now + effect.passed.within_s)
 
-    def _do_push(self, effect: Push) -> None:
+    def _do_push(self, effect: events.Push) -> None:
         link = self._links.get(effect.server)
         if link is None:
             return
@@ -271,13 +252,13 @@ class SimBalancerNode(Node):
             self.world.observer.ordered(self, server, messages.decode_job(effect.frame[HEADER_BYTES:]))
         link.push.send((effect.frame,))
 
-    def _do_ask(self, effect: Ask) -> None:
+    def _do_ask(self, effect: events.Ask) -> None:
         link = self._links.get(effect.server)
         endpoint = "" if link is None else link.pages_endpoint
         tag = self.machine, effect.tag
         self.calls.call(endpoint, encode(effect.message), tag, self.now + effect.timeout_s)
 
-    def _do_persist(self, effect: Persist) -> None:
+    def _do_persist(self, effect: events.Persist) -> None:
         decision = effect.decision
         if self.leads:
             self.world.observer.handed(decision)
@@ -287,7 +268,7 @@ class SimBalancerNode(Node):
     def persist(self, decision: Decision) -> None:
         assert self.writer.submit("decisions", decision, 1), "the decision queue must never be full"
 
-    def _do_connect(self, effect: Connect) -> None:
+    def _do_connect(self, effect: events.Connect) -> None:
         self._unlink(effect.server)
         self.calls.link(effect.pages_endpoint)
         push = Socket(self.host, PUSH, self.world.hwm)
@@ -295,7 +276,7 @@ class SimBalancerNode(Node):
         self._links[effect.server] = _Link(push, effect.pages_endpoint, effect.jobs_endpoint)
         push.connect(effect.jobs_endpoint)
 
-    def _do_rebuilt(self, effect: Rebuilt) -> None:
+    def _do_rebuilt(self, effect: events.Rebuilt) -> None:
         self.host.after(0.0, self.world.rebuilt, effect)
 
     def _unlink(self, number: int) -> None:

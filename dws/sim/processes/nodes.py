@@ -11,7 +11,7 @@ from math import inf
 from random import Random
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from dws.balancer.core.effects import Rebuilt
+from dws.balancer.core.events import Rebuilt
 from dws.protocol.config import Config
 from dws.sim.environment.disks import CatalogDisk
 from dws.sim.environment.observer import SimObserver

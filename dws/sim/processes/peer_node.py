@@ -6,8 +6,15 @@ from typing import Any, Final
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.catalog_feed import POLL_S
-from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
-from dws.balancer.core.events import DecisionsApplied, Persisted
+from dws.balancer.core.events import (
+    ApplyEntries,
+    Compact,
+    DecisionsApplied,
+    EndRun,
+    Lead,
+    Persisted,
+    Transact,
+)
 from dws.balancer.ha.election import FOLLOWING, LEADING, LeaderElection, LogSettings
 from dws.balancer.ha.log import FollowerStatus
 from dws.balancer.ha.standby import Standby

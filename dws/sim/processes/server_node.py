@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from dws.client.known_balancers import Learned
+from dws.client.balancers import Learned
 from dws.errors import TryAgain
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Log
@@ -13,29 +13,9 @@ from dws.sim.environment.wall_clock import true_time
 from dws.sim.processes.balancer_links import SimBalancerLinks, configured_balancers
 from dws.sim.processes.nodes import Calls, DiskWriter, Node, NodeEnvironment, SimService
 from dws.stores.interface import OpResult
+from dws.webserver import events
 from dws.webserver.copying import Question
-from dws.webserver.effects import (
-    WRITE_BATCH_BYTES,
-    AnswerData,
-    AskPeer,
-    Inspect,
-    Load,
-    Publish,
-    Report,
-    Write,
-    write_classes,
-)
-from dws.webserver.events import (
-    Inspected,
-    JobCame,
-    Loaded,
-    PeerAsked,
-    ProcessMetrics,
-    Tick,
-    Written,
-    answered,
-    unanswered,
-)
+from dws.webserver.events import Written
 from dws.webserver.registration import Endpoints
 from dws.webserver.span_reading import SpanQuestion
 from dws.webserver.webserver import WebServer, range_of
@@ -72,13 +52,13 @@ class ServerNode(Node):
         self._learned = Learned()
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             Answer: self._do_answer,
-            AnswerData: self._do_answer_data,
-            Report: self._do_report,
-            AskPeer: self._do_ask_peer,
-            Write: self._do_write,
-            Inspect: self._do_inspect,
-            Load: lambda effect: self.host.after(self.world.fsync_s(self) / 4, self._load, effect),
-            Publish: self._do_publish,
+            events.AnswerData: self._do_answer_data,
+            events.Report: self._do_report,
+            events.AskPeer: self._do_ask_peer,
+            events.Write: self._do_write,
+            events.Inspect: self._do_inspect,
+            events.Load: lambda effect: self.host.after(self.world.fsync_s(self) / 4, self._load, effect),
+            events.Publish: self._do_publish,
             Log: lambda effect: self.world.note(self.server_name, effect.level, effect.text),
         }
 
@@ -107,10 +87,10 @@ class ServerNode(Node):
         self._beater = Beater(realm, identity.server, identity.incarnation)
         self.calls = Calls(self, self._answered, realm)
         self.balancers = SimBalancerLinks(self, self.calls, configured, self._learned, self.handle)
-        self.writer: DiskWriter[Write, OpResult] = DiskWriter(
+        self.writer: DiskWriter[events.Write, OpResult] = DiskWriter(
             self,
-            write_classes(world.config.write_queue_bytes),
-            WRITE_BATCH_BYTES,
+            events.write_classes(world.config.write_queue_bytes),
+            events.WRITE_BATCH_BYTES,
             lambda writes: self.disk.write([write.op for write in writes]),
             self._sync,
             lambda write, result: self.handle(Written(write.tag, result)),
@@ -126,12 +106,12 @@ class ServerNode(Node):
     def woken(self) -> None:
         self.balancers.woken()
         for asked in self.calls.expire(self.now, self.machine.hoped_until):
-            self.handle(unanswered(asked))
+            self.handle(events.unanswered(asked))
         if self.now >= self.machine.wake_at():
             # In the other runs, the balancer has to notice a wrong clock by itself.
             is_witness = self.world.has_wall_clock and self.world.seed % 3 == 0
-            figures = ProcessMetrics(quarantined=len(self.disk.aside))
-            self.handle(Tick(figures, true_time(self.now) if is_witness else 0.0))
+            figures = events.ProcessMetrics(quarantined=len(self.disk.aside))
+            self.handle(events.Tick(figures, true_time(self.now) if is_witness else 0.0))
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by
@@ -153,58 +133,58 @@ class ServerNode(Node):
             except RemoteError as error:
                 self.service.reply(peer, frame, encode(Error(TryAgain.code, error.text, 0.1)))
                 return
-            self.handle(PeerAsked(peer.to_bytes(4, "big"), token, message, data))
+            self.handle(events.PeerAsked(peer.to_bytes(4, "big"), token, message, data))
 
     def _job_came(self, peer: int, frames: Frames) -> None:
         body = self.machine.gate.accept(frames[0])
         if body is not None:
             self.world.observer.let_through(self, frames[0])
-            self.handle(JobCame(messages.decode_job(body)))
+            self.handle(events.JobCame(messages.decode_job(body)))
             self.arm()
 
-    def _answered(self, asked: Report | AskPeer, body: memoryview, data: memoryview) -> None:
-        self.handle(answered(asked, body, data))
+    def _answered(self, asked: events.Report | events.AskPeer, body: memoryview, data: memoryview) -> None:
+        self.handle(events.answered(asked, body, data))
 
     def _do_answer(self, effect: Answer) -> None:
         self.service.send(*self.service.replier.resolve(effect.token, encode(effect.message)))
 
-    def _do_answer_data(self, effect: AnswerData) -> None:
+    def _do_answer_data(self, effect: events.AnswerData) -> None:
         peer, frame = self.service.replier.resolve(effect.token, encode(effect.message))
         self.service.send(peer, frame, effect.data)
 
-    def _do_report(self, effect: Report) -> None:
+    def _do_report(self, effect: events.Report) -> None:
         deadline = self.now + effect.timeout_s
         endpoint = self.balancers.endpoints.get(effect.balancer, "")
         self.calls.call(endpoint, encode(effect.message), effect, deadline)
 
-    def _do_ask_peer(self, effect: AskPeer) -> None:
+    def _do_ask_peer(self, effect: events.AskPeer) -> None:
         deadline = self.now + effect.timeout_s
         asker = _transfer_key(effect.tag)
         self.calls.call(effect.endpoint, encode(effect.message), effect, deadline, asker=asker)
 
-    def _do_write(self, effect: Write) -> None:
+    def _do_write(self, effect: events.Write) -> None:
         if not self.writer.submit(effect.kind, effect, max(1, effect.cost_bytes)):
             self.handle(Written(effect.tag, OpResult(None, TryAgain.code, "the disk write queue is full")))
 
-    def _do_inspect(self, effect: Inspect) -> None:
+    def _do_inspect(self, effect: events.Inspect) -> None:
         # Production inspects pages in a separate thread, so only the disk delays it.
         self.host.after(self.world.fsync_s(self) / 4, self._inspect, effect)
 
-    def _inspect(self, effect: Inspect) -> None:
-        self.handle(Inspected(effect.tag, self.disk.check(effect.parts)))
+    def _inspect(self, effect: events.Inspect) -> None:
+        self.handle(events.Inspected(effect.tag, self.disk.check(effect.parts)))
         self.arm()
 
-    def _load(self, effect: Load) -> None:
-        self.handle(Loaded(effect.tag, self.disk.read(*range_of(effect.read))))
+    def _load(self, effect: events.Load) -> None:
+        self.handle(events.Loaded(effect.tag, self.disk.read(*range_of(effect.read))))
         self.arm()
 
-    def _do_publish(self, effect: Publish) -> None:
+    def _do_publish(self, effect: events.Publish) -> None:
         cluster = self.disk.identity.cluster
         if cluster and self._beater.realm != cluster:
             self._beater.realm = self.service.replier.realm = self.calls.requester.realm = cluster
         self.balancers.publish(self._beater.beat(encode(effect.beat)))
 
-    def _sync(self, writes: list[Write]) -> list[OpResult]:
+    def _sync(self, writes: list[events.Write]) -> list[OpResult]:
         results = self.disk.sync()
         self.world.observer.server_committed(self, [write.op for write in writes], results)
         return results

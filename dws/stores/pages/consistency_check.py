@@ -41,11 +41,11 @@ from dws.protocol.messages import Record, decode_change
 from dws.protocol.names import MASK_64, record_hash
 from dws.runtime.background import in_background
 from dws.runtime.files.checked_files import exists
-from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import (
     RESERVE_NAME,
     SEGMENTS_NAME,
     STORE_NAME,
+    installation_lock,
     map_bytes_for,
     open_read_only,
 )
@@ -55,9 +55,8 @@ from dws.stores.check_schedule import CheckSchedule
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.lmdb_space import is_out_of_space
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
-from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_files import PageFiles, has_size
 from dws.stores.pages.page_index import occupied_bytes
-from dws.stores.pages.page_layout import has_size
 from dws.stores.pages.page_reader import RESOURCE_ERRORS, PageReader
 from dws.stores.pages.page_tables import (
     IndexCheckpoint,

@@ -14,7 +14,7 @@ from msgspec import Struct
 from dws.errors import BadRequest
 from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.protocol.messages import MalformedMessage, Wiped, encode
-from dws.protocol.namespace import erasure_covers
+from dws.protocol.names import erasure_covers
 from dws.runtime.files.checked_files import entries_of
 from dws.runtime.files.store_directory import ASIDE_NAME, sync_directory
 from dws.stores.interface import EraseStep, OpResult

@@ -23,7 +23,6 @@ from typing import IO, Any, Final
 
 from dws.runtime.files.atomic_files import overwrite, retire, write_atomic
 from dws.runtime.files.checked_files import entries_of, exists
-from dws.runtime.files.mounts import refuse_unmounted
 from dws.runtime.files.store_directory import (
     ASIDE_NAME,
     CATALOG_NAME,
@@ -33,6 +32,7 @@ from dws.runtime.files.store_directory import (
     SyncFailed,
     make_directory,
     refuse_foreign,
+    refuse_unmounted,
     sync_directory,
 )
 from dws.stores.pages.consistency_check import CheckResult

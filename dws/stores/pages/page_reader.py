@@ -23,14 +23,18 @@ from dws.errors import OverBound, Refused
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
 from dws.runtime.files.checked_files import evict_from_cache
-from dws.runtime.files.installation_lock import installation_lock
-from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME, free_dead_readers, open_read_only
+from dws.runtime.files.store_directory import (
+    SEGMENTS_NAME,
+    STORE_NAME,
+    free_dead_readers,
+    installation_lock,
+    open_read_only,
+)
 from dws.runtime.log_format import LimitedLog
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads
-from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_files import FileSlice, PageFiles, has_size
 from dws.stores.pages.page_index import OWN_MARK, IndexView, Layer
-from dws.stores.pages.page_layout import FileSlice, has_size
 from dws.stores.pages.page_tables import (
     IndexDamaged,
     PageRows,

@@ -65,9 +65,8 @@ from dws.stores.lmdb_space import Preallocation, Shrinker, is_out_of_space
 from dws.stores.pages.compaction import Compactor
 from dws.stores.pages.control_reserve import ControlReserve, inodes_of, lacks_inodes
 from dws.stores.pages.erasing import Eraser
-from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_files import FileSlice, PageFiles
 from dws.stores.pages.page_index import Edits, IndexCounters, IndexView, LiveBytes
-from dws.stores.pages.page_layout import FileSlice
 from dws.stores.pages.page_log import split_tombstones
 from dws.stores.pages.page_reader import RESOURCE_ERRORS, PageReader
 from dws.stores.pages.page_tables import IndexDamaged, open_tables, page_key_of, record_key, verified

@@ -29,8 +29,7 @@ from dws.runtime.files.checked_files import content_of, exists
 from dws.runtime.files.store_directory import if_space, make_directory, sync_directory, sync_file
 from dws.stores.interface import UNPROVEN, Blob, Damaged
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
-from dws.stores.pages.page_files import FILE_NAME, file_name
-from dws.stores.pages.page_layout import FileSlice, delete, files_of, has_size, slices_of
+from dws.stores.pages.page_files import FILE_NAME, FileSlice, delete, file_name, files_of, has_size, slices_of
 from dws.stores.pages.page_log import UNREADABLE_FRAME, pages_in
 from dws.stores.pages.page_tables import has_digest, inline_key, record_key
 from dws.stores.pages.segments import Segments, unpack_extent

@@ -20,8 +20,7 @@ from dws.protocol.messages import MalformedMessage, Record, decode_record
 from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME
 from dws.runtime.spill import Sorter
 from dws.stores.interface import Identity
-from dws.stores.pages.page_files import page_path
-from dws.stores.pages.page_layout import FileSlice, read_range, slices_of
+from dws.stores.pages.page_files import FileSlice, page_path, read_range, slices_of
 from dws.stores.pages.page_log import PageLocation, decode_entry, statements_in
 from dws.stores.pages.page_tables import (
     CHECKSUM_BYTES,

@@ -4,7 +4,7 @@
     staging/<number>    likewise, a complete page that a gateway is about to commit
 
 A staged page grows at its end, by written data or by hard links to the files of stored pages. It is one file
-until it needs a second, and then a directory of fragments (see page_layout.py). A linked file is never
+until it needs a second, and then a directory of fragments (see page_files.py). A linked file is never
 written to.
 
 The parts of multipart uploads that share their files with an object are tracked, so that they count once. A
@@ -31,7 +31,7 @@ from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.files.store_directory import if_space, make_directory
 from dws.stores.disk.syncs import Syncs
 from dws.stores.pages.block_checksums import BlockChecksums, save_checksums
-from dws.stores.pages.page_layout import FileSlice, delete, fragment_name
+from dws.stores.pages.page_files import FileSlice, delete, fragment_name
 
 _log = logging.getLogger("dws.store")
 

@@ -8,7 +8,7 @@ Importing a kind's module here registers the kind in every process. A module tha
 imports from this package, and not only from its modules, so that it waits until all kinds are registered.
 """
 
-from dws.tenancy.records import alerts, backup_results, backup_schedule, opaque
+from dws.tenancy.records import alerts, backups, opaque
 from dws.tenancy.records.access_keys import (
     KEYS,
     TOKEN_PREFIX,
@@ -65,7 +65,7 @@ __all__ = [
     "UNKNOWN_SERVER", "AccessKey", "AppGroups", "BadToken", "Bucket", "CorsRule", "Domain", "Effect", "Grant",
     "HostCertificate", "Identity", "LifecycleRule", "Lineage", "LockLimits", "LockSettings", "Proxy",
     "ProxyUpstream", "Rule", "SealedPair", "Setting", "SitePassword", "alerts", "app_groups_page",
-    "backup_results", "backup_schedule", "bucket_in", "bucket_named_by", "bucket_page", "check_bucket_size",
+    "backups", "bucket_in", "bucket_named_by", "bucket_page", "check_bucket_size",
     "checksum_of", "extra_of", "key_in", "opaque", "page_of", "password_in", "protects_pages", "record_kind",
     "setting_of", "stored_bucket", "token_of", "view_of",
 ]  # fmt: skip

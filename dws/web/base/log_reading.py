@@ -7,8 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.policy import readable_folders, visible_key_names
-from dws.access.principal import Principal
+from dws.access.policy import Principal, readable_folders, visible_key_names
 from dws.host.logs.reader import read_logs
 from dws.logs.entries import Entry, RequestEntry
 from dws.logs.reading import LogPage, LogRequest

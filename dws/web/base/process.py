@@ -29,12 +29,11 @@ from dws.protocol.addresses import is_loopback
 from dws.protocol.limits import RESERVED_HOSTS_MAX
 from dws.protocol.messages import FrontEndBeat, HttpsOffer
 from dws.protocol.urls import HEALTH_PATHS, METRICS
-from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announce, announced_endpoint, withdraw
 from dws.runtime.files.memory_file import memory_file
 from dws.runtime.listener_store import deposit, inheriting
 from dws.runtime.prefork import DRAIN_S
-from dws.runtime.processes import ChildProcess
+from dws.runtime.processes import ChildProcess, child_command
 from dws.runtime.scheduling import give_way
 from dws.web.base.auth.permission import HostGuard, has_access_key, send_error
 from dws.web.base.content.builtin_pages import RETRY_AFTER
@@ -44,8 +43,7 @@ from dws.web.base.log_recorder import recorder_of
 from dws.web.base.metrics.request_counts import WORKER_BYTES, Labels, RequestCounts
 from dws.web.base.results import ROW_BYTES, Results
 from dws.web.base.settings import ProcessSettings
-from dws.web.certificates.front import REDIRECT_PORT, HttpsFront, redirect_listeners
-from dws.web.certificates.plain_http import RedirectApplication
+from dws.web.certificates.front import REDIRECT_PORT, HttpsFront, RedirectApplication, redirect_listeners
 from dws.web.server.access_log import AccessLog, access_log_of
 from dws.web.server.certificates import certificate_of, url_of
 from dws.web.server.exchange import Exchange, RequestLog

@@ -18,8 +18,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws import __version__
-from dws.runtime.child_command import child_command
-from dws.runtime.processes import ChildProcess
+from dws.runtime.processes import ChildProcess, child_command
 
 _log = logging.getLogger("dws.http.uptime")
 

@@ -16,8 +16,7 @@ from msgspec import Struct
 
 from dws.errors import Unavailable
 from dws.protocol.limits import MIB
-from dws.runtime.child_command import child_command
-from dws.runtime.processes import ChildProcess
+from dws.runtime.processes import ChildProcess, child_command
 from dws.web.certificates.issuance import OrderFailed, Progress, RenewalHint, Step
 from dws.web.certificates.settings import HttpsSettings
 

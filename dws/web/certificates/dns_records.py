@@ -21,8 +21,14 @@ import dns.resolver
 import dns.tsig
 import dns.update
 
-from dws.tenancy.dns_providers import DNS_PORT, RFC_2136, lexicon_class, server_address
-from dws.tenancy.orders import DNS_NOT_UPDATED, DNS_REFUSED
+from dws.tenancy.certification import (
+    DNS_NOT_UPDATED,
+    DNS_PORT,
+    DNS_REFUSED,
+    RFC_2136,
+    lexicon_class,
+    server_address,
+)
 from dws.web.certificates.authority_process import DnsAccess
 from dws.web.certificates.issuance import OrderFailed
 from patterns.address import Address

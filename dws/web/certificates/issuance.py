@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.primitives.stored_times import credible, is_misdated
-from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, CLAIM_S, DNS_NOT_UPDATED, Order
+from dws.tenancy.certification import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, CLAIM_S, DNS_NOT_UPDATED, Order
 from dws.tenancy.records import HostCertificate
 from dws.tenancy.records.domains import ACME, INTERNAL
 

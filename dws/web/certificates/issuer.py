@@ -25,10 +25,17 @@ from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import install_certificate, read_orders, save_order, update_certificate
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.authorities import obstacle, source_of
 from dws.tenancy.certificates import certificate_for, usable_certificates
+from dws.tenancy.certification import (
+    ACCOUNT_REJECTED,
+    ACCOUNTS,
+    DNS_REFUSED,
+    TXT_RECORDS,
+    Order,
+    obstacle,
+    source_of,
+)
 from dws.tenancy.config import ClusterConfig, wildcard_for
-from dws.tenancy.orders import ACCOUNT_REJECTED, ACCOUNTS, DNS_REFUSED, TXT_RECORDS, Order
 from dws.tenancy.records import HostCertificate, page_of
 from dws.tenancy.records.certificates import BINDING_PAGE, DnsProvider
 from dws.tenancy.records.domains import ACME, CONSOLE_DOMAIN, INTERNAL, OFF

@@ -1,6 +1,6 @@
 """Finds the previews that need certificates, and deletes the certificates of removed previews.
 
-Only an existing preview is admitted to the budget (dws/tenancy/preview_budget.py), and the issuer orders
+Only an existing preview is admitted to the budget (dws/tenancy/previews.py), and the issuer orders
 only for admitted names. The budget is one page, which all gateways change by conditional writes.
 """
 
@@ -20,10 +20,9 @@ from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import read_preview_budget
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.audit import AuditEntry
+from dws.tenancy.certification import ORDERS, PREVIEW_BUDGET
 from dws.tenancy.config import ClusterConfig, wildcard_for
-from dws.tenancy.orders import ORDERS, PREVIEW_BUDGET
-from dws.tenancy.preview_budget import PreviewBudget
-from dws.tenancy.preview_hosts import PreviewHost, host_of_preview, parse_preview_host
+from dws.tenancy.previews import PreviewBudget, PreviewHost, host_of_preview, parse_preview_host
 from dws.tenancy.records import CERTIFICATES
 
 _log = logging.getLogger("dws.https")

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.errors import DwsError
 from dws.hazards import Unsafe
 from dws.protocol.error_table import report_of

@@ -18,8 +18,7 @@ from dws.protocol.messages import (
     NodeStatsAre,
     RecentChoice,
 )
-from dws.protocol.names import format_version
-from dws.protocol.namespace import kind_of
+from dws.protocol.names import format_version, kind_of
 from dws.protocol.response_times import BUCKETS, quantile, sum_histograms
 
 HISTORY: Final = 300

@@ -22,41 +22,21 @@ from prometheus_client.core import (
 )
 
 from dws.doctor.rules.backup_health import BackupHealth, BackupState
-from dws.doctor.rules.etcd import spare_failures
+from dws.doctor.rules.balancers import spare_failures
+from dws.protocol import messages
 from dws.protocol.etcd_states import MemberState
 from dws.protocol.limits import RESPONSE_BOUNDS_S
-from dws.protocol.messages import (
-    ALIVE,
-    AWAY,
-    CONTESTED,
-    DEAD,
-    DRAINED,
-    DRAINING,
-    FOLLOWING,
-    JOINING,
-    LEADING,
-    STOPPED,
-    SUSPECT,
-    UNHEALTHY,
-    AppStatus,
-    BalancerStatus,
-    ClusterStatus,
-    EtcdMemberStatus,
-    FrontEndStatus,
-    NodeStatsAre,
-    ServerStatus,
-    SilentPair,
-)
+from dws.protocol.messages import ALIVE, DEAD, NodeStatsAre, ServerStatus
 from dws.tenancy.certificates import CertificateInfo
 from dws.web.base.metrics.exposition import cumulative, render
 from dws.web.monitoring.counters import GatewayStats
 from dws.web.monitoring.snapshot import BucketSize, StatsSnapshot
 
 CONTENT_TYPE: Final[str] = CONTENT_TYPE_LATEST
-_STATES: Final = (ALIVE, SUSPECT, DEAD, JOINING, CONTESTED, DRAINING)
-_BALANCER_STATES: Final = (LEADING, FOLLOWING, AWAY)
-_APP_STATES: Final = (ALIVE, SUSPECT, DEAD, DRAINING, DRAINED)
-_FRONT_END_STATES: Final = (ALIVE, UNHEALTHY, DEAD, JOINING, STOPPED)
+_STATES: Final = (ALIVE, messages.SUSPECT, DEAD, messages.JOINING, messages.CONTESTED, messages.DRAINING)
+_BALANCER_STATES: Final = (messages.LEADING, messages.FOLLOWING, messages.AWAY)
+_APP_STATES: Final = (ALIVE, messages.SUSPECT, DEAD, messages.DRAINING, messages.DRAINED)
+_FRONT_END_STATES: Final = (ALIVE, messages.UNHEALTHY, DEAD, messages.JOINING, messages.STOPPED)
 _COPIES: Final = ("0", "1", "2", "3+")
 #: The maximum number of event labels per node, so that a hostile peer cannot create unlimited series.
 _EVENTS_MAX: Final = 200
@@ -203,7 +183,7 @@ def _worker_metrics(stats: GatewayStats) -> Iterator[Metric]:
         yield GaugeMetricFamily(name, text, value)
 
 
-def _status_metrics(status: ClusterStatus, stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
+def _status_metrics(status: messages.ClusterStatus, stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
     yield from _cluster_metrics(status)
     yield from _placement_metrics(status)
     if status.balancers:
@@ -237,7 +217,7 @@ def _gateway_metrics(gateway: str, redirects: GatewayStats) -> Iterator[Metric]:
     yield _counter("dws_gateway_failed_redirects", text, ["gateway"], {(gateway,): redirects.failures})
 
 
-def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
+def _cluster_metrics(status: messages.ClusterStatus) -> Iterator[Metric]:
     about = {"id": status.cluster.hex(), "policy": status.policy}
     yield InfoMetricFamily("dws_cluster", "The cluster's ID and load balancing policy.", about)
     for name, text, field in _CLUSTER_GAUGES:
@@ -255,7 +235,7 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     yield CounterMetricFamily("dws_backup_jobs_sent", text, status.backup_jobs_sent)
 
 
-def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:
+def _placement_metrics(status: messages.ClusterStatus) -> Iterator[Metric]:
     apart = status.separation
     lacking = sum(max(0, page.wanted - page.copies) for page in status.hot)
     for name, text, value in (
@@ -269,14 +249,14 @@ def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:
     yield CounterMetricFamily("dws_separated_bytes", text, apart.copied_bytes)
 
 
-def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> Iterator[Metric]:
+def _balancer_metrics(balancers: Sequence[messages.BalancerStatus], log_error: str) -> Iterator[Metric]:
     """Yield a gauge for whether etcd rejects writes and, if it does not, the metrics of each balancer."""
     text = "1 if the balancers' shared log (etcd) rejects writes, so that no balancer can lead."
     yield GaugeMetricFamily("dws_shared_log_trouble", text, float(bool(log_error)))
     if log_error:
         return
     # If two balancers have the same name, the reachable one gets the label without a suffix.
-    named = _by_name((it.name, it) for it in sorted(balancers, key=lambda each: each.state == AWAY))
+    named = _by_name((it.name, it) for it in sorted(balancers, key=lambda each: each.state == messages.AWAY))
     text = "1 for the balancer's current state, 0 for the other states."
     yield _states("dws_balancer_state", text, ["balancer"], _BALANCER_STATES, _column(named, "state"))
     text = "Metadata changes in etcd that this balancer has not applied yet."
@@ -285,7 +265,7 @@ def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> It
     yield _gauge("dws_balancer_last_heard_age_seconds", text, ["balancer"], _column(named, "heard_age_s"))
 
 
-def _etcd_metrics(members: Sequence[EtcdMemberStatus]) -> Iterator[Metric]:
+def _etcd_metrics(members: Sequence[messages.EtcdMemberStatus]) -> Iterator[Metric]:
     text = "Number of further etcd members that can fail before the cluster stops."
     yield GaugeMetricFamily("dws_etcd_spare_members", text, spare_failures(members))
     named, labels = _by_name((it.name, it) for it in members), ["member"]
@@ -298,7 +278,7 @@ def _etcd_metrics(members: Sequence[EtcdMemberStatus]) -> Iterator[Metric]:
     yield _gauge("dws_etcd_quota_bytes", "Size at which the member is full.", labels, quotas)
 
 
-def _front_end_metrics(front_ends: Sequence[FrontEndStatus]) -> Iterator[Metric]:
+def _front_end_metrics(front_ends: Sequence[messages.FrontEndStatus]) -> Iterator[Metric]:
     labels = ["front_end", "role", "machine", "url"]
     named = {(it.name, it.role, it.host, it.url): it for it in front_ends}
     text = "1 for the current state of the gateway or console, 0 for the other states."
@@ -327,14 +307,14 @@ def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAr
     yield _histogram("dws_server_response_seconds", text, labels, times)
 
 
-def _pair_metric(pairs: Sequence[SilentPair]) -> Metric:
+def _pair_metric(pairs: Sequence[messages.SilentPair]) -> Metric:
     """Return the metric for pairs of servers that cannot reach each other. Healthy pairs (n²) are omitted."""
     text = "Time since the server got a reply from the other server, although the balancer reaches both."
     silence = {(pair.server, pair.other): pair.age_s for pair in pairs}
     return _gauge("dws_pair_silence_seconds", text, ["server", "other"], silence)
 
 
-def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
+def _app_metrics(apps: Sequence[messages.AppStatus]) -> Iterator[Metric]:
     """Yield app metrics per process. A sum per app would decrease when a process exits, breaking counters."""
     labels = ["app", "prefix", "process"]
     # A restarted process may reuse the address of a dead one. The live process takes precedence.

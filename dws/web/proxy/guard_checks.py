@@ -20,8 +20,8 @@ from dws.access.password_settings import Password, Protection
 from dws.access.visitors import Address, RateLimiter, parse_rate
 from dws.errors import TryAgain
 from dws.primitives.cache import Cache
-from dws.routing.admission import AddressList, Login, RateLimit, admits
 from dws.routing.guards import Block, Guard, Token
+from dws.routing.rules import AddressList, Login, RateLimit, admits
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.tenancy.config import PasswordSetting, top_folder
 from dws.tenancy.passwords import matches

@@ -18,8 +18,7 @@ from dws.host.roster import DISKS_OFFSET, Roster
 from dws.primitives.cache import Section
 from dws.protocol.limits import KIB, PROXIES_MAX
 from dws.protocol.messages import ProxyReport
-from dws.routing.admission import Login
-from dws.routing.rules import rule_proxies
+from dws.routing.rules import Login, rule_proxies
 from dws.runtime.endpoints import BEATS_OFFSET
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig

@@ -15,7 +15,7 @@ from dws.protocol.addresses import url_path
 from dws.protocol.app_streams import PART_MAX_BYTES, PART_MIN_BYTES, is_event_stream
 from dws.protocol.limits import MIB
 from dws.protocol.urls import normalize_path
-from dws.routing.admission import Login
+from dws.routing.rules import Login
 from dws.tenancy.records import Proxy
 from dws.web.base.content.conditional import private_headers
 from dws.web.base.content.encodings import is_compressible

@@ -13,7 +13,7 @@ is refused only on strong evidence, because path-style clients may use any name.
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.protocol.addresses import host_name, is_valid_ip
 from dws.tenancy.validation import is_dns_bucket
 from dws.web.s3.auth.authentication import Permissions

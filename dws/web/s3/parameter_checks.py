@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dws.protocol.s3.checksums import CHECKSUM_PREFIX
+from dws.protocol.s3 import CHECKSUM_PREFIX
 from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.multipart import OBJECT_SIZE

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from dws.access.principal import Action
-from dws.protocol.s3.checksums import CHECKSUM_PREFIX
+from dws.access.policy import Action
+from dws.protocol.s3 import CHECKSUM_PREFIX
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S
 from dws.protocol.version_ids import NULL_ID
 from dws.web.base.auth.timestamps import Timestamps
@@ -41,8 +41,7 @@ from dws.web.s3.parameter_checks import (
 from dws.web.s3.wire.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import OVERRIDES
-from dws.web.s3.wire.names import check_bucket
-from dws.web.s3.wire.targets import Target
+from dws.web.s3.wire.targets import Target, check_bucket
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS
 

@@ -30,9 +30,8 @@ from msgspec import Struct
 
 from dws.protocol.addresses import host_name
 from dws.protocol.limits import KIB, MIB
-from dws.runtime.child_command import child_command
 from dws.runtime.prefork import WorkerSlot, supervise_slots
-from dws.runtime.processes import Backoff, ChildProcess, RestartableChild
+from dws.runtime.processes import Backoff, ChildProcess, RestartableChild, child_command
 from patterns.zeromq import interrupts
 
 _log = logging.getLogger("dws.http.workers")

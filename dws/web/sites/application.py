@@ -45,7 +45,7 @@ from dws.web.base.health import answer_health_check
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import FrontEndApp
 from dws.web.base.settings import ProcessSettings
-from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
+from dws.web.certificates.front import CHALLENGES, answer_challenge
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.proxies import Proxies
 from dws.web.server.eager import run_eagerly

@@ -38,8 +38,8 @@ from dws.protocol.urls import (
     page_name_error,
 )
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
+from dws.tenancy.certification import ORDERS, orders_of
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.orders import ORDERS, orders_of
 from dws.web.base.auth.permission import Permission, own_hosts
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.content.reasons import refuse

@@ -11,7 +11,7 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from dws.access.principal import Principal
+from dws.access.policy import Principal
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import DwsError, IntegrityError, NotAllowed
 from dws.logs.reading import LogRequest

@@ -7,8 +7,16 @@ from random import Random
 import msgspec
 import pytest
 
-from dws.backup.ancestry.rules import MARK_BYTES, MARKS_MAX, Lineage, Origin, Verdict, judge
-from dws.backup.ancestry.standing import Standing, describe_dispute
+from dws.backup.ancestry import (
+    MARK_BYTES,
+    MARKS_MAX,
+    Lineage,
+    Origin,
+    Standing,
+    Verdict,
+    describe_dispute,
+    judge,
+)
 from dws.backup.archive import writable
 from dws.backup.base.manifest import Dispute, Position, Takeover
 from dws.backup.base.retention import Retention

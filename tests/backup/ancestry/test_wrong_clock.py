@@ -7,14 +7,14 @@ from unittest.mock import Mock
 import pytest
 
 from dws.auth.keys import ClusterKeys
-from dws.backup.ancestry import standing
-from dws.backup.ancestry.rules import Verdict
+from dws.backup import ancestry
+from dws.backup.ancestry import Verdict
 from dws.backup.archive import writable
 from dws.backup.base import interface
 from dws.backup.base.manifest import Position
 from dws.backup.base.retention import Retention
 from dws.backup.encrypted.writer import writing
-from dws.backup.recovery.plan import _cluster_keys
+from dws.backup.recovery import _cluster_keys
 from dws.errors import Conflict
 from tests.backup.memory_store import KEY, MemoryStore, back_up
 
@@ -49,18 +49,18 @@ def attempt(tmp_path, monkeypatch):
     def run(day, verdict=Verdict.CONTINUES):
         now = START + timedelta(day)
         monkeypatch.setattr(interface, "datetime", Mock(wraps=datetime, now=lambda tz: now))
-        monkeypatch.setattr(standing, "time", Mock(time=now.timestamp))
-        monkeypatch.setattr(standing, "judge", lambda newest: verdict)
+        monkeypatch.setattr(ancestry, "time", Mock(time=now.timestamp))
+        monkeypatch.setattr(ancestry, "judge", lambda newest: verdict)
         with writable(tmp_path) as archive:
-            found = standing.admit(Mock(), archive, Mock(), "dws backup")
+            found = ancestry.admit(Mock(), archive, Mock(), "dws backup")
             head, end = archive.write_manifest("ours", iter(()))
             end.position, end.takeover = Position(1, "mark", 1, "run", 1), found.takeover
             archive.finish(head, end)
             archive.keep(found.sparing(Retention(last=1), now.timestamp()))
-            return len(archive.backups()) > 1, bool(standing.describe_dispute(archive))
+            return len(archive.backups()) > 1, bool(ancestry.describe_dispute(archive))
 
-    monkeypatch.setattr(standing, "read_lineage", lambda client: ())
-    monkeypatch.setattr(standing, "_count_unsaved", lambda *_: 1)
+    monkeypatch.setattr(ancestry, "read_lineage", lambda client: ())
+    monkeypatch.setattr(ancestry, "_count_unsaved", lambda *_: 1)
     run(0)
     return run
 

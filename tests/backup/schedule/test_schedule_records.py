@@ -12,10 +12,10 @@ from dws.backup.schedule.target import schedule_hazards, seal_access, unseal_acc
 from dws.backup.stores.s3_access import S3Access
 from dws.errors import ConfigError
 from dws.settings.moments import parse_daily_time
-from dws.tenancy.records.backup_results import BucketReport
-from dws.tenancy.records.backup_schedule import (
+from dws.tenancy.records.backups import (
     SCHEDULE_PAGE,
     BackupSchedule,
+    BucketReport,
     DailyTime,
     extra_of,
     schedule_of,

@@ -7,7 +7,7 @@ import pytest
 from dws.backup.stores.interface import DefaultRetention, StoreError
 from dws.backup.stores.s3 import lifecycle_of
 from dws.doctor.rules.backup_bucket import bucket_findings, bucket_lines
-from dws.tenancy.records.backup_results import BucketReport, LockState, SpaceState
+from dws.tenancy.records.backups import BucketReport, LockState, SpaceState
 from tests.backup.memory_store import MemoryStore, back_up, backups_in, restored
 from tests.backup.providers import BUCKETS
 from tests.backup.s3_proxy import Proxy

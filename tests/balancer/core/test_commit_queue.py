@@ -3,7 +3,7 @@
 import pytest
 
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.core.effects import Persist
+from dws.balancer.core.events import Persist
 from dws.stores.interface import CatalogHead, Decision
 from tests.balancer.desk import record
 

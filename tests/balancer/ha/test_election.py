@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.core.events import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.ha.election import (
     ANSWERS_S,
     LEASE_S,

@@ -5,11 +5,12 @@ from random import Random
 from typing import Any
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.core.effects import Ask, Connect
 from dws.balancer.core.events import (
     Answered,
+    Ask,
     Beaten,
     ClientAsked,
+    Connect,
     DecisionsApplied,
     ServerAsked,
     Tick,

@@ -7,7 +7,7 @@ from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_versions import saved_pages
 from dws.catalog.catalog import Catalog
 from dws.catalog.consistency import check_catalog
-from dws.catalog.version_listing import find_by_id
+from dws.catalog.listing import find_by_id
 from dws.protocol.extras import pack_extra, with_former_id
 from dws.protocol.messages import Action, Revise, Step, View
 from dws.protocol.names import format_version

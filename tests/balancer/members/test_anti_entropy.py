@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import field
 
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.catalog.catalog import Catalog

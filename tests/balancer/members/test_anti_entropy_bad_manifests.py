@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.core.effects import Ask
+from dws.balancer.core.events import Ask
 from dws.balancer.members.anti_entropy import AntiEntropy
 from dws.balancer.members.server import Server
 from dws.catalog.catalog import Catalog

@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.core.effects import Ask
-from dws.balancer.core.events import Unanswered
+from dws.balancer.core.events import Ask, Unanswered
 from dws.balancer.members.health import Health, Probe
 from dws.balancer.members.server import Server
 from dws.protocol.config import Config

@@ -3,8 +3,8 @@
 
 import pytest
 
-from dws.balancer.replication import copy_queues, garbage, over_replicated, rebalance, repair
-from dws.balancer.replication.copy_queues import GroupScan
+from dws.balancer.replication import garbage, over_replicated, rebalance, repair, under_replicated
+from dws.balancer.replication.under_replicated import GroupScan
 from dws.catalog.catalog import Catalog
 from dws.catalog.layout import STRAYS
 from dws.catalog.placement_groups import GroupKey
@@ -19,7 +19,7 @@ PAGES = 24
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copy_queues, "SLICE_PAGES", 3)
+    monkeypatch.setattr(under_replicated, "SLICE_PAGES", 3)
     monkeypatch.setattr(rebalance, "_LOOK_MAX", 2)
     monkeypatch.setattr(repair, "_JOB_PAGES", 2)
 

@@ -4,8 +4,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.core.effects import Ask
-from dws.balancer.core.events import Answered, Unanswered
+from dws.balancer.core.events import Answered, Ask, Unanswered
 from dws.balancer.replication.over_replicated import TRANSITIONS
 from dws.catalog.consistency import check_catalog
 from dws.protocol.limits import VERIFY_MAX_BYTES

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.replication import repair
-from dws.balancer.replication.copy_queues import Meter
+from dws.balancer.replication.under_replicated import Meter
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Copy, CopyFailed, Drain, Forget, Status, Verify
 from tests.balancer.desk import HASTY, Desk, Job, batch_id, page, record

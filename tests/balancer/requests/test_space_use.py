@@ -107,6 +107,6 @@ def test_removing_current_files_is_the_last_resort(use: SpaceUse, start: str) ->
 
 
 def test_reports_find_the_largest_of_many_folders(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.balancer.requests.space_use._FOLDERS_PER_REPORT", 2)
+    monkeypatch.setattr("dws.balancer.requests.quotas._FOLDERS_PER_REPORT", 2)
     cluster = filled("/a/1", "/b/1", "/c/1", "/d/1", "/e/1", "/e/2")
     assert [cluster.get(Status()).space.folder for _ in range(5)] == ["a", "a", "e", "e", "e"]

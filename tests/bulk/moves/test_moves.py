@@ -11,12 +11,11 @@ import pytest
 
 import dws
 from dws.bulk.executor import execute
+from dws.bulk.moves.plan import plan_move
 from dws.bulk.moves.rules import Move, Option
-from dws.bulk.moves.survey import plan_move
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Action, Step
-from dws.protocol.names import reservation_name
-from dws.protocol.namespace import OBJECTS
+from dws.protocol.names import OBJECTS, reservation_name
 from dws.sdk.client import calls_of
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.transport.thread_runner import complete

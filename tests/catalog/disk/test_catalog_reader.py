@@ -16,8 +16,7 @@ from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.catalog.layout import PAGES
 from dws.errors import Unavailable
 from dws.runtime.files.checked_files import evict_from_cache
-from dws.runtime.files.installation_lock import installation_lock
-from dws.runtime.files.store_directory import CATALOG_NAME
+from dws.runtime.files.store_directory import CATALOG_NAME, installation_lock
 from dws.stores.lmdb_snapshot import databases_in
 from tests.catalog.disk.decisions import decision, loaded, record
 from tests.catalog.disk.hashed_catalogs import hashed_catalog

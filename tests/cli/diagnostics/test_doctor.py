@@ -18,8 +18,8 @@ from dws import BulkChange, errors
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.doctor import diagnosis
-from dws.doctor.backup_survey import BackupSurvey
 from dws.doctor.rules import cluster as rules
+from dws.doctor.surveys import BackupSurvey
 from dws.protocol.messages import ClusterStatus, Listing, NodeStatsAre
 from dws.tenancy.config import ClusterConfig
 from tests.doctor.rules.test_cluster import server, status

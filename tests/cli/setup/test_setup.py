@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.cli.setup import command, conversion, host_files, host_service, services, system
+from dws.cli.setup import command, conversion, host_files, host_service, system
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.settings_file import Options, created, settings_of, values_of, with_options, with_value
 from dws.errors import ConfigError, DwsError, TimedOut
@@ -33,7 +33,7 @@ def first_run(flags: Options) -> str:
 
 def gateway_listeners(text: str) -> set[tuple[str, int]]:
     host = service_options(text, "")
-    return {(it.host, it.port) for it in services.Front.of(gateway_settings(host, host.shared)).listeners}
+    return {(it.host, it.port) for it in system.Front.of(gateway_settings(host, host.shared)).listeners}
 
 
 @pytest.mark.parametrize(
@@ -152,18 +152,18 @@ def test_a_host_without_systemd_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_
 def test_a_port_in_use_is_reported_with_its_process() -> None:
     message = rf"in use by .+ \(process {os.getpid()}\)"
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(DwsError, match=message):
-        services.check_ports([Address(*taken.getsockname())])
+        system.check_ports([Address(*taken.getsockname())])
 
 
 @pytest.mark.parametrize("last_state", ["alive", "dead"])
 def test_setup_waits_for_the_web_servers_of_other_hosts(last_state, client, statuses, monkeypatch) -> None:
-    monkeypatch.setattr(services, "_POLL_S", 0.0)
+    monkeypatch.setattr(system, "_POLL_S", 0.0)
     restarted, settled = (status(server(1), server(2, state)) for state in ("joining", last_state))
     statuses += [restarted, restarted, TimedOut("no answer"), settled]
-    assert services.wait_for_web_servers(client) == settled
+    assert system.wait_for_web_servers(client) == settled
 
 
 def test_setup_reports_a_web_server_that_keeps_joining(client, statuses, monkeypatch) -> None:
-    monkeypatch.setattr(services, "_JOINING_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(system, "_JOINING_TIMEOUT_S", 0.0)
     statuses.append(joining := status(server(1), server(2, "joining")))
-    assert services.wait_for_web_servers(client) == joining
+    assert system.wait_for_web_servers(client) == joining

@@ -4,8 +4,8 @@ import pytest
 
 from dws.cli.setup import conversion
 from dws.cli.setup.host_plan import service_options
-from dws.cli.setup.services import BALANCER, GATEWAY
 from dws.cli.setup.settings_file import Options, settings_of, variables_of, with_options
+from dws.cli.setup.system import BALANCER, GATEWAY
 from dws.errors import Refused
 from dws.host.agent.options import HostOptions
 from dws.host.agent.wanted import gateway_settings

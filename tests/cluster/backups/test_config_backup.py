@@ -16,6 +16,7 @@ from dws.errors import Full, TimedOut
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Action, Step
 from dws.protocol.names import (
+    ALL_KINDS,
     AUDIT_PREFIX,
     CONFIG_PREFIX,
     FORMER_APPS,
@@ -23,8 +24,9 @@ from dws.protocol.names import (
     LOCKS,
     MULTIPART_PARTS,
     S3_BUCKETS,
+    Kind,
+    kind_of,
 )
-from dws.protocol.namespace import ALL_KINDS, Kind, kind_of
 from dws.protocol.releases import blob_name
 from dws.protocol.roles import ADMIN, READ, WRITE
 from dws.sdk.client import Client

@@ -14,7 +14,7 @@ from dws.backup.schedule.control import read_state
 from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
-from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE
+from dws.tenancy.records.backups import SCHEDULE_PAGE
 from tests.support.launcher.commands import run_dws
 from tests.support.launcher.launch import launch
 from tests.support.minio_server import minio_server

@@ -15,7 +15,7 @@ from fsspec.tests import abstract
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES, LIST_MAX_ENTRIES
-from dws.protocol.s3.checksums import CHECKSUM_NAMES, ETAG
+from dws.protocol.s3 import CHECKSUM_NAMES, ETAG
 from tests.cluster.actions import unused_endpoint
 from tests.cluster.conftest import close_shared_clients
 from tests.support.launcher.cluster import new_name

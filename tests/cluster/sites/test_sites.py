@@ -12,8 +12,7 @@ import pytest
 import dws
 from dws.deploy import store
 from dws.deploy.deploy import ClientLink
-from dws.protocol.names import CONFIG_PREFIX
-from dws.protocol.namespace import ALL_KINDS
+from dws.protocol.names import ALL_KINDS, CONFIG_PREFIX
 from dws.protocol.releases import DEPLOY, blob_name, claim_name, pack_state, state_name
 from dws.protocol.roles import WRITE
 from tests.cluster.actions import Shell, write_tree

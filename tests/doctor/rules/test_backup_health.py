@@ -7,21 +7,19 @@ from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_findings, backup
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import ClusterStatus, PageStat, Record
-from dws.tenancy.records.backup_results import (
+from dws.tenancy.records.backups import (
     MANUAL_RESULTS_PAGE,
-    SCHEDULED_RESULTS_PAGE,
-    BucketReport,
-    LatestResults,
-    LockState,
-    RunResult,
-    SpaceState,
-)
-from dws.tenancy.records.backup_schedule import (
     RUN_PAGE,
     SCHEDULE_PAGE,
+    SCHEDULED_RESULTS_PAGE,
     BackupSchedule,
+    BucketReport,
     DailyTime,
+    LatestResults,
+    LockState,
     Run,
+    RunResult,
+    SpaceState,
     extra_of,
 )
 

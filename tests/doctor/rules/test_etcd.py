@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dws.doctor.rules.etcd import etcd_findings, etcd_summary
+from dws.doctor.rules.balancers import etcd_findings, etcd_summary
 from dws.protocol.messages import EtcdMemberStatus
 from tests.doctor.rules.test_cluster import found, status
 

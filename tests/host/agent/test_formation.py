@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dws.host.agent import agent
-from dws.host.overview.survival import Survival
+from dws.host.overview.health import Survival
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,9 @@ from msgspec.structs import replace
 from dws.cli.hosts import membership
 from dws.cli.nodes import maintenance
 from dws.errors import Refused, TimedOut
-from dws.host.coordinator.plan import plan
-from dws.host.coordinator.removal import begin_removal
+from dws.host.coordinator.plan import begin_removal, plan
 from dws.host.coordinator.steps import DrainServer, Observation, Save
-from dws.host.overview.survival import repair_shortage, survival
+from dws.host.overview.health import repair_shortage, survival
 from dws.protocol.capacity import Capacity, Space
 from dws.protocol.messages import Drain, Forget, Rebalance, Status
 from tests.balancer.desk import HASTY, page

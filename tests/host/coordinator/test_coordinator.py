@@ -11,11 +11,9 @@ from msgspec.structs import replace
 
 from dws.errors import Refused, Stale
 from dws.host.coordinator import steps
-from dws.host.coordinator.plan import plan
-from dws.host.coordinator.removal import begin_removal, stranded_proxies
+from dws.host.coordinator.plan import begin_removal, plan, stranded_proxies
 from dws.host.coordinator.votes import recovered
-from dws.host.etcd.member import Member
-from dws.host.etcd.versions import version_problem
+from dws.host.etcd.member import Member, version_problem
 from dws.host.moving.rules import moved
 from dws.host.report import HostReport, NodeReport
 from dws.host.roster import Host, HostState, Roster

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError, Full, Refused, Unreachable
-from dws.host.agent.etcd_node import SeatMonitor
+from dws.host.agent.nodes import SeatMonitor
 from dws.host.directory import HostDirectory, Identity
 from dws.host.etcd import relay, seats
 from dws.host.etcd.admin import EtcdAdmin

@@ -7,11 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from dws.host.agent.etcd_node import SeatMonitor
+from dws.host.agent.nodes import SeatMonitor
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
-from dws.host.etcd.member import ROOM_BYTES, Replacements, crash_in
-from dws.host.etcd.versions import version_problem
+from dws.host.etcd.member import ROOM_BYTES, Replacements, crash_in, version_problem
 from dws.host.roster import Host, Roster, Seat
 from tests.stores.interruptions import failing
 
@@ -81,7 +80,7 @@ def test_member_is_not_replaced_while_its_database_cannot_be_read(tmp_path, monk
     data = seats.seat_directory(directory, host.seat)
     (database := data / "member/member/snap/db").parent.mkdir(parents=True)
     database.touch()
-    monkeypatch.setattr("dws.host.agent.etcd_node.free_disk_bytes", lambda path: ROOM_BYTES)
+    monkeypatch.setattr("dws.host.agent.nodes.free_disk_bytes", lambda path: ROOM_BYTES)
     crash = crash_in("fatal error: fault")
     node = SimpleNamespace(data=data, crash=crash, crashes=9, is_running=lambda: True)
     check = partial(SeatMonitor(directory).check, Roster(id="r", hosts=(host,)), host, node)

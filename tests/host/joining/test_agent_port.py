@@ -16,7 +16,7 @@ from dws.errors import DwsError, NotAllowed, Refused, TimedOut, WrongCluster
 from dws.host.agent.server import AgentServer
 from dws.host.directory import HostDirectory
 from dws.host.joining import discovery
-from dws.host.joining.host_list import HostList
+from dws.host.joining.admission import HostList
 from dws.host.joining.inviting import invite
 from dws.host.joining.join import join
 from dws.host.joining.network import listening

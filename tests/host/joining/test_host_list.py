@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from dws.errors import ConfigError, TryAgain, WrongCluster
-from dws.host.joining.host_list import HostList, host_list, hosts_to_join
+from dws.host.joining.admission import HostList, host_list, hosts_to_join
 
 SECRET = "s" * 32
 

@@ -6,8 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import ConfigError, NotAllowed, Refused
-from dws.host.joining.admission import admitted, choose_address, with_address, with_invitation
-from dws.host.joining.invitation import Invitation
+from dws.host.joining.admission import Invitation, admitted, choose_address, with_address, with_invitation
 from dws.host.link.messages import Redeem
 from dws.host.roster import Host, HostState, Roster
 from patterns.address import Address

@@ -8,8 +8,7 @@ from dws.errors import ConfigError, Refused, Unreachable
 from dws.host.agent.options import HostOptions
 from dws.host.agent.own_address import settle_address
 from dws.host.directory import HostDirectory
-from dws.host.moving.address_book import AddressBook
-from dws.host.moving.renumbering import renumber
+from dws.host.moving.address_book import AddressBook, renumber
 from dws.host.moving.rules import locations_in
 from dws.host.roster import Host, Roster, Seat
 

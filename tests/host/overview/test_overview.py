@@ -6,9 +6,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from dws.host.overview.health import health_of, is_settled, problems_of, recovery_advice
+from dws.host.overview.health import health_of, is_settled, problems_of, recovery_advice, survival
 from dws.host.overview.snapshot import Snapshot
-from dws.host.overview.survival import survival
 from dws.host.report import HostReport, NodeReport
 from dws.host.roster import Host, HostState, Roster, Seat
 from dws.protocol.messages import BalancerStatus, ClusterStatus, EtcdMemberStatus, FrontEndStatus

@@ -14,7 +14,7 @@ from dws import cli
 from dws.client.download import LocatePages
 from dws.client.operation import Operation, SimpleRequest
 from dws.protocol.messages import ReadSnapshot
-from dws.protocol.namespace import is_reserved_name
+from dws.protocol.names import is_reserved_name
 from dws.sdk.transport.thread_runner import Runner
 
 DOWNLOAD, SNAPSHOT, OTHER = "download", "snapshot", "other request"

@@ -10,8 +10,7 @@ from dws.backup.base.manifest import BackupEntry
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.targets import is_encrypted, open_reader
 from dws.protocol.messages import Record
-from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX, Kind, kind_of
 from dws.tenancy.records import BUCKETS, DOMAINS, PASSWORDS
 from tests.pairs.backups import paced_requests
 from tests.pairs.bulk.paced import PacedProcess

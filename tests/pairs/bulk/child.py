@@ -17,8 +17,7 @@ from dws import cli
 from dws.backup.base import buffers
 from dws.bulk import claim, edits, mirror
 from dws.bulk.removal.plan import Target
-from dws.bulk.removal.stages import carry_out
-from dws.bulk.removal.survey import survey
+from dws.bulk.removal.stages import carry_out, survey
 from dws.cli import prompts
 from dws.cli.session import Session
 from dws.protocol.names import BULK_CHANGES

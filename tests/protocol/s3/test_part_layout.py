@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
-from dws.protocol.s3.part_layout import PART_SIZES, Part, PartLayout, layout_pairs
+from dws.protocol.s3 import PART_SIZES, Part, PartLayout, layout_pairs
 from tests.balancer.desk import record
 
 NAME = "x-amz-checksum-crc32"

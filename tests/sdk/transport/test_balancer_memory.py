@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.client.known_balancers import Learned
+from dws.client.balancers import Learned
 from dws.sdk.transport.balancer_watch import FILE_NAME, BalancerMemory
 
 LEARNED = Learned(b"c" * 16, ("tcp://b:5600",))

@@ -17,8 +17,7 @@ from dws.protocol.config import Config
 from dws.sim.studies import layout
 from dws.sim.studies.demand import RequestSchedule, generate, recorded, top_page_share
 from dws.sim.studies.layout import PlacedBatch
-from dws.sim.studies.queue_model import ServerQueues
-from dws.sim.studies.whatif import PolicyResult, Study, StudyResult, run
+from dws.sim.studies.whatif import PolicyResult, ServerQueues, Study, StudyResult, run
 
 
 def silent(what: str, share: float) -> None:

@@ -9,8 +9,7 @@ import requests
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.policy import Reason, decide, decide_release
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import Action, FrontEnd, Principal, Reason, decide, decide_release
 from dws.bulk.removal.plan import Contents, Obstacles, Target, plan_removal
 from dws.errors import BadRequest, Refused
 from dws.protocol.extras import pack_extra

@@ -8,7 +8,7 @@ from msgspec import Struct, inspect
 
 from dws.tenancy.passwords import PasswordInfo
 from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate, SitePassword, view_of
-from dws.tenancy.records.backup_schedule import BackupSchedule, Run
+from dws.tenancy.records.backups import BackupSchedule, Run
 from dws.tenancy.records.kind import KINDS, AnyKind, Effect, RecordKind
 from dws.tenancy.records.views import default_view
 

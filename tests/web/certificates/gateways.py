@@ -14,7 +14,7 @@ from typing import NamedTuple
 from click.testing import Result
 
 from dws.protocol.roles import ADMIN
-from dws.tenancy.orders import ORDERS, Order, order_of
+from dws.tenancy.certification import ORDERS, Order, order_of
 from patterns.address import Address
 from tests.support.acme_server import AcmeServer
 from tests.support.launcher.launch import Cluster, NodeCluster, launch

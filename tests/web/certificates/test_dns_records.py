@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from dws.errors import BadRequest
-from dws.tenancy.dns_providers import checked_options
+from dws.tenancy.certification import checked_options
 from dws.web.certificates import dns_records
 from dws.web.certificates.authority_process import DnsAccess
 from dws.web.certificates.dns_records import ChallengeRecord

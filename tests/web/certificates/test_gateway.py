@@ -15,7 +15,7 @@ from dws.protocol.roles import WRITE
 from dws.sdk.certificate_calls import save_order
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
-from dws.tenancy.orders import ORDERS, Order
+from dws.tenancy.certification import ORDERS, Order
 from dws.tenancy.records import CERTIFICATES, HostCertificate, extra_of
 from loadgen.bench.self_signed import self_signed
 from tests.support.launcher.transports import both_transports_in_release

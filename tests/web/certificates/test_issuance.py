@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.protocol.extras import pack_extra
-from dws.tenancy.orders import ACCOUNT_DEACTIVATED, Order
+from dws.tenancy.certification import ACCOUNT_DEACTIVATED, Order
 from dws.tenancy.records import HostCertificate
 from dws.web.certificates import issuance
 from dws.web.certificates.issuance import (

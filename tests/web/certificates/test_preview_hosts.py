@@ -19,8 +19,8 @@ from selenium.webdriver import Chrome
 import dws
 from dws.deploy.site import ReleaseInfo
 from dws.errors import BadName, BadRequest
-from dws.tenancy.orders import ORDERS, PREVIEW_BUDGET
-from dws.tenancy.preview_budget import NAMES_PER_WEEK, PreviewBudget
+from dws.tenancy.certification import ORDERS, PREVIEW_BUDGET
+from dws.tenancy.previews import NAMES_PER_WEEK, PreviewBudget
 from dws.tenancy.records import CERTIFICATES
 from loadgen.bench.self_signed import self_signed
 from tests.apps.served import ServedApp

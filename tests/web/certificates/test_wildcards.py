@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from dws.tenancy.orders import TXT_RECORDS
+from dws.tenancy.certification import TXT_RECORDS
 from patterns.address import Address
 from tests.support.acme_server import CHALLENGE, NEW_ORDER
 from tests.support.bind import Bind, needs_bind

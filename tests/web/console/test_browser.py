@@ -15,7 +15,7 @@ from selenium.webdriver.common.keys import Keys
 
 import dws
 from dws.protocol.limits import GIB, MIB
-from dws.tenancy.orders import Order
+from dws.tenancy.certification import Order
 from tests.support.launcher.supervised import SITE
 from tests.tenancy.test_password_hashes import HTPASSWD
 from tests.web.console.api_client import NASTY, Api, deploy_body, fetch, stored, tree

@@ -10,8 +10,8 @@ from selenium.webdriver.common.keys import Keys
 from dws.backup.schedule.control import end_schedule, store_schedule
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
-from dws.tenancy.orders import Order
-from dws.tenancy.records.backup_schedule import DEFAULT_SCHEDULE
+from dws.tenancy.certification import Order
+from dws.tenancy.records.backups import DEFAULT_SCHEDULE
 from tests.web.console.api_client import Api, stored, tree
 from tests.web.console.browser import also_over_https, until
 

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 import dws
-from dws.access.principal import FrontEnd, Principal
+from dws.access.policy import FrontEnd, Principal
 from dws.cli.program import program
 from dws.cli.tenancy import buckets as bucket_commands
 from dws.sdk.internals import Internals

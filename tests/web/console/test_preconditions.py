@@ -9,8 +9,8 @@ from urllib.parse import urlencode
 import pytest
 
 import dws
+from dws.bulk.moves.plan import plan_move
 from dws.bulk.moves.rules import Move
-from dws.bulk.moves.survey import plan_move
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.hazards import Consent

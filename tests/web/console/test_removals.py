@@ -12,16 +12,15 @@ import pytest
 
 import dws
 from dws.bulk.removal.plan import Target
-from dws.bulk.removal.stages import carry_out
-from dws.bulk.removal.survey import survey
+from dws.bulk.removal.stages import carry_out, survey
 from dws.cli import exits, prompts
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.protocol.names import format_version
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.certification import Order
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.orders import Order
 from dws.tenancy.records import BUCKETS, LockSettings
 from loadgen.bench.self_signed import self_signed
 from tests.support.launcher.transports import both_transports_in_release

@@ -6,11 +6,10 @@ import pytest
 from click.testing import CliRunner
 
 from dws.cli.program import program
+from dws.protocol.addresses import public_names
 from dws.protocol.limits import GIB, MIB
-from dws.protocol.public_names import public_names
 from dws.runtime.memory_budget import budget_for
-from dws.web.gateway.process import bulk_rules
-from dws.web.gateway.settings import CombinedSettings
+from dws.web.gateway.process import CombinedSettings, bulk_rules
 from dws.web.server.workers import Opening
 
 

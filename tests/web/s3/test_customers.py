@@ -9,7 +9,7 @@ import pytest
 
 import dws
 from dws.protocol.limits import KIB, MIB
-from dws.protocol.namespace import ALL_KINDS
+from dws.protocol.names import ALL_KINDS
 from dws.web.s3.parameter_checks import UNSUPPORTED
 from dws.web.s3.routing import OPERATIONS
 from tests.support.launcher.cluster import new_name

@@ -25,8 +25,7 @@ from dws.web.s3.operations.reading import ObjectReader
 from dws.web.s3.wire.checksums import digest_of
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import overrides_of, sent_metadata
-from dws.web.s3.wire.names import is_bucket, key_of, name_of, span_of
-from dws.web.s3.wire.targets import next_marker
+from dws.web.s3.wire.targets import is_bucket, key_of, name_of, next_marker, span_of
 from dws.web.s3.wire.xml import fields, parse
 from dws.web.server.request_fields import HeaderFields
 from tests.balancer.desk import record

@@ -23,7 +23,7 @@ from urllib3 import HTTPResponse
 
 import dws
 from dws.protocol.limits import MIB
-from dws.web.s3.wire.names import PARTS, UPLOADS
+from dws.web.s3.wire.targets import PARTS, UPLOADS
 from tests.support.launcher.launch import SupervisedCluster, launch
 from tests.support.waiting import until
 from tests.web.s3.sender import separate_gateway

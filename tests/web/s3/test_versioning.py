@@ -19,7 +19,7 @@ from dws.protocol.extras import with_former_id
 from dws.protocol.limits import MIB
 from dws.protocol.names import format_version
 from dws.tenancy.records import LifecycleRule, LockSettings
-from dws.web.s3.wire.names import PARTS
+from dws.web.s3.wire.targets import PARTS
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.launch import Cluster
 from tests.support.waiting import until

@@ -11,8 +11,7 @@ from dws.errors import ConfigError
 from dws.logs.entries import RequestEntry
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.parsers import parse_proxies
-from dws.web.server.access_log import AccessLog, JsonAccessLog, time_field
-from dws.web.server.log_file import WAITING_MAX, LogFile
+from dws.web.server.access_log import WAITING_MAX, AccessLog, JsonAccessLog, LogFile, time_field
 from dws.web.server.request_fields import HeaderFields
 
 

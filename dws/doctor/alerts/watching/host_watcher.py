@@ -29,9 +29,9 @@ from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import HOSTNAME
+from dws.protocol.addresses import LOCALHOST
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import RECEIVER_PAGES
-from dws.protocol.public_names import LOCALHOST
 from dws.sdk.client import Client
 from dws.tenancy.records.alerts import Receiver
 

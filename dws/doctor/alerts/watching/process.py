@@ -8,7 +8,7 @@ from dws.doctor.alerts.messages import AlertState
 from dws.doctor.alerts.receivers import receivers_of
 from dws.doctor.alerts.watching.watcher import POLL_S, Watcher
 from dws.host.agent.output import FailureLog
-from dws.nodes.watcher_launcher import WatcherSettings
+from dws.nodes.launchers import WatcherSettings
 from dws.protocol.names import RECEIVER_PAGES
 from dws.sdk.client import Client
 

@@ -22,15 +22,22 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from dws.access.policy import Denial, Reason, check_confirmed, decide, decide_index
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import (
+    Action,
+    Denial,
+    FrontEnd,
+    Principal,
+    Reason,
+    check_confirmed,
+    decide,
+    decide_index,
+)
 from dws.access.visibility import upgrade_hint, visibility
 from dws.auth.keyring import Keyring
 from dws.auth.sending import is_on_this_computer
 from dws.primitives.printable import printable
-from dws.protocol.addresses import host_name, origin_of
+from dws.protocol.addresses import host_name, is_local_name, origin_of
 from dws.protocol.names import RESERVED_PREFIX, is_below
-from dws.protocol.public_names import is_local_name
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import TOKEN_PREFIX, AccessKey, BadToken
@@ -69,9 +76,9 @@ class Permission:
         self.own_hosts = own_hosts
         if keyring is not None:
             # Imported lazily, because clusters without keys never need these packages.
-            from dws.auth import access_keys
+            from dws.auth import sealing
 
-            self._checker = access_keys.AccessKeyChecker(keyring.identity)
+            self._checker = sealing.AccessKeyChecker(keyring.identity)
             self._secrets = keyring.secrets
 
     def verify(

@@ -11,7 +11,7 @@ from dws.primitives.printable import escape_controls
 from dws.protocol.addresses import url_path
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Record
-from dws.protocol.namespace import FILES
+from dws.protocol.names import FILES
 from dws.protocol.releases import File
 from dws.protocol.urls import INDEX, is_rules_file
 from dws.sdk.paging import Ask, Pager

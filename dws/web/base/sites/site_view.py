@@ -16,8 +16,8 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from dws.access.basic_auth import PASSWORD_FILES, AuthFiles, auth_rule_for, names_above, states_above
-from dws.access.replaced_pages import was_served
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
+from dws.access.visibility import was_served
 from dws.client.lookup import LocatedPage, Lookup
 from dws.protocol.addresses import url_path
 from dws.protocol.names import name_error

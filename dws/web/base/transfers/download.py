@@ -33,8 +33,7 @@ from dws.sdk.transport.page_fetcher import PageFetcher, RangeReader
 from dws.stores.disk import page_cache
 from dws.stores.pages import block_checksums
 from dws.stores.pages.block_checksums import BLOCK_BYTES, CRC_BYTES, BlockChecksums
-from dws.stores.pages.page_files import page_path
-from dws.stores.pages.page_layout import range_of_fragment, slices_of
+from dws.stores.pages.page_files import page_path, range_of_fragment, slices_of
 from dws.stores.pages.page_tables import record_key
 from dws.tenancy.history import folder_of
 from dws.web.base.transfers.resources import BUSY, FAST_S, WAIT_S, ScratchFile, Transfers

@@ -6,8 +6,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from dws.access.key_changes import KeyChanges
-from dws.access.policy import readable_folders
-from dws.access.principal import Action
+from dws.access.policy import Action, readable_folders
 from dws.errors import BadRequest
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record

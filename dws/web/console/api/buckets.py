@@ -7,14 +7,11 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from dws.access.password_settings import setting_for
-from dws.access.policy import is_owner
-from dws.access.principal import Action
+from dws.access.policy import Action, is_owner
 from dws.access.visibility import is_listable, patterns_in, published_at, visibility
 from dws.bulk.removal.plan import RemovalPlan, Target, basic_actions, hosts_in
-from dws.bulk.removal.stages import carry_out
-from dws.bulk.removal.survey import apps_in, may_have_sites, survey
-from dws.protocol.names import folders_above
-from dws.protocol.namespace import OBJECTS, Kind
+from dws.bulk.removal.stages import apps_in, carry_out, may_have_sites, survey
+from dws.protocol.names import OBJECTS, Kind, folders_above
 from dws.sdk.config_calls import BucketInfo, bucket_infos_in
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import folder_of, history_of

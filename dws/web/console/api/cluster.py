@@ -9,19 +9,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.auth.keys import admin_key
 from dws.bulk.record import BulkChange
 from dws.doctor.alerts import control
 from dws.doctor.alerts.urls import checked_url
-from dws.doctor.bulk_survey import change_document
 from dws.doctor.contents import Contents, contents_of, read_sites
 from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_health
 from dws.doctor.rules.findings import Diagnosis
+from dws.doctor.surveys import change_document
 from dws.errors import NotFound
 from dws.logs.entries import Entry, RequestEntry
-from dws.logs.filters import query_of
-from dws.logs.query import DEFAULT_LIMIT, LIMIT_MAX, newest
+from dws.logs.query import DEFAULT_LIMIT, LIMIT_MAX, newest, query_of
 from dws.logs.reading import LogRequest
 from dws.protocol.names import BULK_CHANGES
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings

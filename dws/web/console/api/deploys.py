@@ -10,15 +10,14 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
-from dws.access.principal import Action
-from dws.deploy.release_files import ReleaseFile
+from dws.access.policy import Action
+from dws.deploy.blobs import ReleaseFile
 from dws.deploy.site import DeployResult, Site
 from dws.deploy.store import MESSAGE_MAX_CHARS, check_active
 from dws.deploy.uploads import Selection, select_files
 from dws.doctor import site_checks
 from dws.errors import BadRequest, IntegrityError, NotAllowed, NotFound, OverBound, Unavailable
-from dws.protocol.names import check_path
-from dws.protocol.namespace import FILES
+from dws.protocol.names import FILES, check_path
 from dws.protocol.releases import FRONT_PAGES, read_state, state_name
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.web.base.transfers.resources import in_thread

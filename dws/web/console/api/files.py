@@ -4,10 +4,10 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.bulk.executor import committed_batches
+from dws.bulk.moves.plan import plan_move
 from dws.bulk.moves.rules import Move, NeedsOption, Option
-from dws.bulk.moves.survey import plan_move
 from dws.bulk.removal.pages import FolderRemoval
 from dws.bulk.review import ALLOW_UNSEEN, FileChange
 from dws.errors import BadName, ErrorReason
@@ -15,10 +15,9 @@ from dws.hazards import Consent, Hazard, Unsafe
 from dws.protocol.error_table import report_of
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Record
-from dws.protocol.names import format_version
-from dws.protocol.namespace import OBJECTS, kind_of
+from dws.protocol.names import OBJECTS, format_version, kind_of
 from dws.sdk.inputs.content_types import content_type
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.web.base.content.reasons import known_bucket
 from dws.web.console.api.buckets import folder_document, password_for
 from dws.web.console.api.call import Call, Document

@@ -13,7 +13,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.bulk.claim import balancer_time
 from dws.bulk.periods import Period, log_period, periods_ended
 from dws.bulk.undo.calls import run_restore, run_undo
@@ -22,10 +22,9 @@ from dws.bulk.undo.survey import UndoReport
 from dws.errors import BadRequest, Conflict, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
 from dws.protocol.messages import PageVersion, Versions, View
-from dws.protocol.names import format_version, site_of
-from dws.protocol.namespace import FILES, Kind, kind_of
+from dws.protocol.names import FILES, Kind, format_version, kind_of, site_of
 from dws.sdk.paging import versions_of
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Accepting, Folder, FolderChange, file_document

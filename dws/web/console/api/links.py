@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 from msgspec.structs import replace
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.errors import BadRequest, NotFound, OverBound
 from dws.protocol.messages import Record
 from dws.tenancy.records import ROOT

@@ -1,9 +1,9 @@
 """The API for the passwords that visitors need for a site, a folder or an address."""
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.errors import BadName
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, is_folder_prefix, password_infos, shown_prefix
-from dws.tenancy.proxy_domains import host_and_path, resolved_prefix
+from dws.tenancy.proxies import host_and_path, resolved_prefix
 from dws.tenancy.records import ROOT, SitePassword, page_of
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.records.views import default_view

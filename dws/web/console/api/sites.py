@@ -8,11 +8,10 @@ from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from dws.access.basic_auth import states_above
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.access.visibility import published_at, visibility
 from dws.declared.tables import toml_value
-from dws.deploy.domains import url_on_domain
-from dws.deploy.preview_links import at_gateway
+from dws.deploy.domains import at_gateway, url_on_domain
 from dws.deploy.site import Activation, ReleaseInfo, Site
 from dws.errors import BadRequest, IntegrityError, NotFound, Refused
 from dws.primitives.plurals import counted
@@ -29,11 +28,11 @@ from dws.tenancy.certificates import (
     certificate_document,
     certificate_infos,
 )
+from dws.tenancy.certification import ORDERS, orders_of
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.orders import ORDERS, orders_of
 from dws.tenancy.records import ROOT, Domain, page_of, view_of
+from dws.tenancy.records.access_keys import Right
 from dws.tenancy.records.domains import OFF, rule_view
-from dws.tenancy.records.restrictions import Right
 from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_of
 from dws.tenancy.validation import checked_host, unicode_host

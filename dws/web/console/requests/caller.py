@@ -4,9 +4,17 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.policy import decide, decide_release, decide_right, has_ended, may_see_version
-from dws.access.principal import Action, FrontEnd, Principal
-from dws.auth.access_keys import UnknownKey
+from dws.access.policy import (
+    Action,
+    FrontEnd,
+    Principal,
+    decide,
+    decide_release,
+    decide_right,
+    has_ended,
+    may_see_version,
+)
+from dws.auth.sealing import UnknownKey
 from dws.errors import BadName, NotFound
 from dws.protocol.names import check_path, checked_site, format_version
 from dws.protocol.releases import Release
@@ -14,7 +22,7 @@ from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT, TOKEN_PREFIX, BadToken, Setting, page_of
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.web.base.auth.permission import (
     Permission,
     authorization,

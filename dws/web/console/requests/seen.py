@@ -19,8 +19,7 @@ from dws.errors import BadRequest, Conflict
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ABSENT, Action, PageStat, Step
-from dws.protocol.names import CONFIG_PREFIX, format_version, site_of
-from dws.protocol.namespace import OBJECTS, Kind, Kinds, kind_of
+from dws.protocol.names import CONFIG_PREFIX, OBJECTS, Kind, Kinds, format_version, kind_of, site_of
 from dws.protocol.releases import SiteState, state_name
 from dws.sdk.async_client import AsyncClient
 from dws.tenancy.config import ClusterConfig

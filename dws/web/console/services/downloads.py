@@ -33,11 +33,11 @@ from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB, LIST_MAX_ENTRIES, MIB, TIME_MAX
 from dws.protocol.messages import Versions, View
-from dws.protocol.namespace import FILES
+from dws.protocol.names import FILES
 from dws.sdk.calls import upload_batches
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 from dws.sdk.paging import versions_of
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.web.base.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.web.base.link import ClusterLink
 from dws.web.base.transfers.resources import in_thread

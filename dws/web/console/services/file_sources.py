@@ -10,11 +10,11 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.errors import BadRequest, NotFound, OverBound, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Record
-from dws.protocol.namespace import Kind
+from dws.protocol.names import Kind
 from dws.protocol.releases import File, Release, blob_name, read_state, state_name
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.cache_loader import LoadingSection

@@ -21,8 +21,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from dws.access.principal import FrontEnd, Principal
-from dws.auth.access_keys import AccessKeyChecker
+from dws.access.policy import FrontEnd, Principal
+from dws.auth.sealing import AccessKeyChecker
 from dws.errors import OverBound
 from dws.protocol.messages import Record
 from dws.protocol.names import SHARE_LINKS

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple
 
 from dws.access.basic_auth import auth_rule_for
 from dws.access.password_settings import setting_for
-from dws.access.policy import decide
-from dws.access.principal import Action
+from dws.access.policy import Action, decide
 from dws.client.lookup import Lookup
 from dws.primitives.cache import Section
 from dws.primitives.grouping import grouped

@@ -13,15 +13,25 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from dws.access.policy import Denial, Reason, decide, decide_for_any, decide_grant, decide_right, is_owner
-from dws.access.principal import Action, FrontEnd, Principal
+from dws.access.policy import (
+    Action,
+    Denial,
+    FrontEnd,
+    Principal,
+    Reason,
+    decide,
+    decide_for_any,
+    decide_grant,
+    decide_right,
+    is_owner,
+)
 from dws.access.sigv4 import ALGORITHM
 from dws.access.visibility import Visibility, visibility
 from dws.auth.keyring import Keyring
 from dws.errors import DwsError
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, BadToken, Bucket
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.web.s3.auth import access_keys
 from dws.web.s3.wire import signatures, signatures_v2
 from dws.web.s3.wire.errors import S3Error
@@ -156,7 +166,7 @@ class Authenticator:
         self._on_key_use = on_key_use
         if keyring is not None:
             # Imported lazily, because clusters without keys never need PyNaCl.
-            from dws.auth.access_keys import AccessKeyChecker
+            from dws.auth.sealing import AccessKeyChecker
 
             self._checker = AccessKeyChecker(keyring.identity)
 

@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.errors import DwsError
 from dws.protocol.limits import PAGE_MAX_BYTES
 from dws.tenancy.records import ENABLED, Bucket
@@ -25,9 +25,8 @@ from dws.web.s3.auth.authentication import Authenticated
 from dws.web.s3.wire.checksums import BodyCheck
 from dws.web.s3.wire.errors import S3Error, s3_error
 from dws.web.s3.wire.forms import Form
-from dws.web.s3.wire.names import normalize_key, parse_id
 from dws.web.s3.wire.signatures import joined
-from dws.web.s3.wire.targets import Target, headers_in
+from dws.web.s3.wire.targets import Target, headers_in, normalize_key, parse_id
 from dws.web.s3.wire.xml import DECLARATION, OWNER_ID, XML_MAX_BYTES, element, fields, root
 from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.exchange import Exchange

@@ -26,13 +26,13 @@ from dws.protocol.messages import (
     Versions,
     View,
 )
-from dws.protocol.s3.checksums import ETAG
+from dws.protocol.s3 import ETAG
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.transfers import Source
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.lifecycle import Candidate
+from dws.tenancy.history import Candidate
 from dws.tenancy.records import ENABLED, Bucket
 from dws.web.base.content.conditional import http_date
 from dws.web.base.link import ClusterLink
@@ -45,7 +45,7 @@ from dws.web.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.web.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import Metadata, expiration_header
-from dws.web.s3.wire.names import (
+from dws.web.s3.wire.targets import (
     BUCKETS,
     DELETE_MARKER,
     LATEST,

@@ -11,8 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.policy import decide_settings
-from dws.access.principal import Action
+from dws.access.policy import Action, decide_settings
 from dws.errors import BadRequest, Conflict, NotAllowed, NotFound, Refused
 from dws.protocol.messages import ABSENT, COMPLIANCE
 from dws.sdk.audited import RecordWrite, write_records

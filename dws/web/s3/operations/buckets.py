@@ -7,14 +7,14 @@ a folder without settings, for which a hidden marker page does the same.
 from typing import Final
 from urllib.parse import quote
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.errors import Conflict, Refused
 from dws.protocol.messages import View
 from dws.sdk.paging import pages_of
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import BY_ADMIN, BY_KEY, Bucket, LockSettings
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.tenancy.validation import is_bucket
 from dws.web.s3.context.request import OWNER, S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
@@ -22,9 +22,16 @@ from dws.web.s3.operations.bucket_settings import change_settings, retry_conflic
 from dws.web.s3.operations.tagging import replace_bucket_tags
 from dws.web.s3.operations.visibility import PUBLIC_READ, asks_for_public, publish
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.names import BUCKETS, PARTS, UPLOADS, check_new_bucket
-from dws.web.s3.wire.tags import BUCKET_TAGS_MAX, parse_tag_set
-from dws.web.s3.wire.targets import parse_count, parse_token, token_after
+from dws.web.s3.wire.metadata import BUCKET_TAGS_MAX, parse_tag_set
+from dws.web.s3.wire.targets import (
+    BUCKETS,
+    PARTS,
+    UPLOADS,
+    check_new_bucket,
+    parse_count,
+    parse_token,
+    token_after,
+)
 from dws.web.s3.wire.xml import element, escaped, fields, parse_document, timestamp
 
 #: The query parameters of ListBuckets.

@@ -12,24 +12,34 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.errors import OverBound
 from dws.protocol.extras import TAGS
 from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
 from dws.protocol.messages import PageVersion, Record, Revision, Versions, View
-from dws.protocol.names import name_error
-from dws.protocol.namespace import OBJECTS
+from dws.protocol.names import OBJECTS, name_error
 from dws.protocol.version_ids import UNISSUED
 from dws.sdk.inputs.guessed_types import page_type
 from dws.sdk.paging import Pager, VersionPager, pages_of, versions_of
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.web.s3.auth.anonymous import listable_records
 from dws.web.s3.context.request import OWNER, S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import etag_of, listed_class, stored_metadata
-from dws.web.s3.wire.names import LATEST, id_of, key_of, parse_id, span_of, unchecked_name
-from dws.web.s3.wire.targets import key_encoder, limit_of, next_marker, parse_token, token_after
+from dws.web.s3.wire.targets import (
+    LATEST,
+    id_of,
+    key_encoder,
+    key_of,
+    limit_of,
+    next_marker,
+    parse_id,
+    parse_token,
+    span_of,
+    token_after,
+    unchecked_name,
+)
 from dws.web.s3.wire.xml import element, escaped, fields, timestamp
 
 _Page = TypeVar("_Page", Record, PageVersion)

@@ -8,18 +8,18 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.errors import Locked, NotFound
 from dws.protocol.messages import COMPLIANCE, ObjectLock, Step
 from dws.protocol.messages import Action as StepAction
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.tenancy.state_rules import lock_refusal
 from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import Storage, StoredObject
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.names import no_such_version
 from dws.web.s3.wire.periods import format_time, parse_time
 from dws.web.s3.wire.settings.lock import MODES
+from dws.web.s3.wire.targets import no_such_version
 from dws.web.s3.wire.xml import children, choice, fields, parse_document, required
 
 HOLD_STATES: Final = {"ON": True, "OFF": False}

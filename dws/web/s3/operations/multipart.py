@@ -26,12 +26,11 @@ from blake3 import blake3
 
 from dws.errors import Conflict, SourceChanged
 from dws.protocol.messages import ObjectLock, Record
-from dws.protocol.s3.checksums import CHECKSUM_PREFIX, ETAG
-from dws.protocol.s3.part_layout import layout_pairs
+from dws.protocol.s3 import CHECKSUM_PREFIX, ETAG, layout_pairs
 from dws.protocol.temporary_pages import MULTIPART_KEEP_S, UPLOAD_ID, UPLOAD_KEY
 from dws.sdk.inputs.content_types import content_type
 from dws.tenancy.records import Bucket, LifecycleRule
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.access_keys import Right
 from dws.tenancy.state_rules import lock_refusal
 from dws.web.base.content.conditional import http_date
 from dws.web.s3.context.request import ACCOUNT, OWNER, Result, S3Request, respond_when_done, respond_xml
@@ -50,13 +49,22 @@ from dws.web.s3.wire.checksums import (
     typed_checksums,
 )
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import Metadata, checksums_of, class_of, etag_of, stored_metadata
-from dws.web.s3.wire.names import PARTS, UPLOADS, name_of
-from dws.web.s3.wire.tags import sent_tags, stored_tags
+from dws.web.s3.wire.metadata import (
+    Metadata,
+    checksums_of,
+    class_of,
+    etag_of,
+    sent_tags,
+    stored_metadata,
+    stored_tags,
+)
 from dws.web.s3.wire.targets import (
+    PARTS,
     PARTS_MAX,
+    UPLOADS,
     key_encoder,
     limit_of,
+    name_of,
     next_marker,
     parse_part_number,
     parse_uint,

@@ -16,15 +16,14 @@ from urllib.parse import quote, unquote, unquote_to_bytes, urlencode
 
 from msgspec import Struct
 
-from dws.access import principal
+from dws.access import policy
 from dws.access.exposure import guarded_prefix, may_protect, stage_of
 from dws.client.download import Replaced
 from dws.client.local_reads import unlocated
 from dws.errors import Conflict, Locked, NotFound, OverBound, SourceChanged
 from dws.protocol.limits import BATCH_MAX_PAGES, INLINE_MAX_BYTES
 from dws.protocol.messages import ANY, NULL_VERSION, Action, ObjectLock, Record, Span, Step
-from dws.protocol.s3.checksums import ETAG
-from dws.protocol.s3.part_layout import PART_CHECKSUMS, PART_SIZES
+from dws.protocol.s3 import ETAG, PART_CHECKSUMS, PART_SIZES
 from dws.tenancy.records import ENABLED
 from dws.web.s3.context.request import Result, S3Request, respond_when_done, respond_xml
 from dws.web.s3.context.storage import Storage, open_span
@@ -46,8 +45,10 @@ from dws.web.s3.wire.metadata import (
     copied_metadata,
     etag_of,
     sent_metadata,
+    sent_tags,
+    stored_tags,
 )
-from dws.web.s3.wire.names import (
+from dws.web.s3.wire.targets import (
     DELETE_MARKER,
     LATEST,
     VERSION_ID,
@@ -59,7 +60,6 @@ from dws.web.s3.wire.names import (
     normalize_key,
     parse_id,
 )
-from dws.web.s3.wire.tags import sent_tags, stored_tags
 from dws.web.s3.wire.xml import element, fields, malformed, parse, timestamp
 
 _URL: Final = re.compile(r"https?://[^\s/?#]+.*", re.IGNORECASE)
@@ -225,7 +225,7 @@ async def source_of(storage: Storage, request: S3Request) -> CopySource:
         raise S3Error("InvalidArgument", f"{COPY_SOURCE} is not valid UTF-8") from None
     check_bucket(bucket)
     key = normalize_key(key)
-    request.permissions.check(principal.Action.READ, bucket, key)
+    request.permissions.check(policy.Action.READ, bucket, key)
     settings, version = request.permissions.settings_of(bucket), parse_id(unquote(version_id))
     try:
         record, revision, former_id = await storage.require_object(settings, key, version)
@@ -311,7 +311,7 @@ async def delete_objects(storage: Storage, request: S3Request) -> None:
 async def _prepare(storage: Storage, request: S3Request, deletion: _Deletion) -> None:
     """Check a deletion's permission and preconditions, and set its `step` or its `error`."""
     try:
-        request.permissions.check(principal.Action.DELETE, request.bucket, deletion.key)
+        request.permissions.check(policy.Action.DELETE, request.bucket, deletion.key)
         name, version = name_of(request.bucket, deletion.key), parse_id(deletion.version_id)
         if version != LATEST and request.settings.versioning:
             await _prepare_version(storage, deletion, name, version)

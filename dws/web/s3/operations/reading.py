@@ -20,9 +20,9 @@ from dws.errors import TryAgain, Unreachable
 from dws.primitives.cache import Section
 from dws.protocol.limits import KIB
 from dws.protocol.messages import NULL_VERSION, Record, Revision, Span
-from dws.protocol.s3.part_layout import PartLayout
+from dws.protocol.s3 import PartLayout
 from dws.sdk.inputs.guessed_types import is_scriptable_guess, page_type
-from dws.tenancy.lifecycle import Candidate, age_start, expiry_of
+from dws.tenancy.history import Candidate, age_start, expiry_of
 from dws.tenancy.records import Bucket, LifecycleRule
 from dws.web.base.content.bodies import PAGE_MAX
 from dws.web.base.content.conditional import SANDBOX, ConditionResult, content_range, http_date
@@ -37,6 +37,7 @@ from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import (
     EXPIRATION,
     OVERRIDES,
+    TAG_COUNT,
     checksums_of,
     class_of,
     etag_of,
@@ -44,10 +45,17 @@ from dws.web.s3.wire.metadata import (
     overrides_of,
     restore_headers,
     stored_metadata,
+    stored_tags,
 )
-from dws.web.s3.wire.names import LATEST, VERSION_ID, id_of, name_of
-from dws.web.s3.wire.tags import TAG_COUNT, stored_tags
-from dws.web.s3.wire.targets import limit_of, parse_part_number, parse_uint
+from dws.web.s3.wire.targets import (
+    LATEST,
+    VERSION_ID,
+    id_of,
+    limit_of,
+    name_of,
+    parse_part_number,
+    parse_uint,
+)
 from dws.web.s3.wire.xml import element, fields
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers

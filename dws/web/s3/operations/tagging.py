@@ -10,17 +10,17 @@ from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.bucket_settings import read_settings, store_settings
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import stored_metadata
-from dws.web.s3.wire.names import LATEST, no_such_version
-from dws.web.s3.wire.tags import (
+from dws.web.s3.wire.metadata import (
     BUCKET_TAGS_MAX,
     OBJECT_TAGS_MAX,
     Tags,
     encoded,
     parse_tagging,
+    stored_metadata,
     stored_tags,
     tag_set_xml,
 )
+from dws.web.s3.wire.targets import LATEST, no_such_version
 from dws.web.s3.wire.xml import SETTINGS_MAX_BYTES
 
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from dws.access.principal import Action
+from dws.access.policy import Action
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility, is_closed, is_listable, published_at
 from dws.errors import BadRequest, DwsError, Refused

@@ -10,7 +10,7 @@ from hashlib import sha256
 from typing import Final, Protocol
 
 from dws.protocol.limits import KIB, PAGE_MAX_BYTES
-from dws.protocol.s3.checksums import ALGORITHMS, CHECKSUM_PREFIX, Hash
+from dws.protocol.s3 import ALGORITHMS, CHECKSUM_PREFIX, Hash
 from dws.web.s3.wire import xml
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, SignatureChain

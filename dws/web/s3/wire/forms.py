@@ -15,7 +15,7 @@ from multipart import MultipartError, MultipartSegment, PushMultipartParser, par
 
 from dws.protocol.extras import TAGS
 from dws.protocol.limits import KIB, PAGE_MAX_BYTES
-from dws.web.s3.wire import tags
+from dws.web.s3.wire import metadata
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.json_documents import parse_object
 from dws.web.s3.wire.targets import MOVABLE_HEADERS, Target, header_value
@@ -92,8 +92,8 @@ class Form:
         if "acl" in self.fields:
             named["x-amz-acl"] = self.fields["acl"]
         if "tagging" in self.fields:
-            named[TAGS] = tags.encoded(
-                tags.parse_tagging(self.fields["tagging"].encode(), tags.OBJECT_TAGS_MAX)
+            named[TAGS] = metadata.encoded(
+                metadata.parse_tagging(self.fields["tagging"].encode(), metadata.OBJECT_TAGS_MAX)
             )
         # S3's default. The type in the file's own part is not used, because no policy can restrict it.
         named["content-type"] = named.get("content-type") or "binary/octet-stream"

@@ -23,6 +23,7 @@ from time import monotonic
 from typing import Any, Final
 
 from dws.errors import BadRequest, DwsError, TryAgain, Unreachable
+from dws.protocol import messages
 from dws.protocol.app_streams import (
     PART_MAX_BYTES,
     PART_MIN_BYTES,
@@ -30,26 +31,11 @@ from dws.protocol.app_streams import (
     can_reconnect,
     is_event_stream,
 )
-from dws.protocol.messages import (
-    AppBody,
-    AppGo,
-    AppHead,
-    AppHeld,
-    AppLeave,
-    AppNext,
-    AppPart,
-    AppRef,
-    AppRefused,
-    AppRequest,
-    Apps,
-    AppsAre,
-    AppTaken,
-    AppTold,
-)
+from dws.protocol.messages import AppBody, Apps
 from dws.routing.table import Backend
 from dws.runtime.memory_budget import own_budget
 from dws.sdk.transport.leader_rpc import LeaderCalls
-from dws.tenancy.accounts import group_of
+from dws.tenancy.app_groups import group_of
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import AppGroups
@@ -125,7 +111,7 @@ class _AppCall:
     )  # fmt: skip
 
     def __init__(
-        self, app: _App, route: AppRoute, exchange: Exchange, request: AppRequest,
+        self, app: _App, route: AppRoute, exchange: Exchange, request: messages.AppRequest,
         answered: asyncio.Future[None],
     ) -> None:  # fmt: skip
         self.app = app
@@ -143,8 +129,8 @@ class _AppCall:
         self.claim: Claim | None = None
         self.body_claim: Claim | None = None
         self.stream_claim: Claim | None = None
-        self.outcome: AppPart | Exception | None = None
-        self.waiting: asyncio.Future[AppPart | Exception] | None = None
+        self.outcome: messages.AppPart | Exception | None = None
+        self.waiting: asyncio.Future[messages.AppPart | Exception] | None = None
         self.unacked: deque[int] = deque()
         self.window_open: asyncio.Event | None = None
         self.watch: asyncio.Task[None] | None = None
@@ -175,7 +161,7 @@ class _AppCall:
         self.exchange.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(reason))
         self.settle()
 
-    def abort(self, outcome: AppPart | Exception) -> None:
+    def abort(self, outcome: messages.AppPart | Exception) -> None:
         """Wake the tasks that wait for this request, because no more of its response will arrive."""
         self.outcome = outcome
         if self.waiting is not None and not self.waiting.done():
@@ -221,11 +207,11 @@ class AppRouter:
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._on_item: dict[type, Callable[[_AppCall, Any], None]] = {
-            AppHead: self._on_head,
-            AppHeld: self._on_held,
-            AppRefused: self._on_refused,
-            AppTaken: self._on_taken,
-            AppPart: self._on_part,
+            messages.AppHead: self._on_head,
+            messages.AppHeld: self._on_held,
+            messages.AppRefused: self._on_refused,
+            messages.AppTaken: self._on_taken,
+            messages.AppPart: self._on_part,
         }
 
     async def refresh(self) -> None:
@@ -275,7 +261,7 @@ class AppRouter:
         self._update(answer)
 
     def _update(self, answer: object) -> None:
-        if not isinstance(answer, AppsAre):
+        if not isinstance(answer, messages.AppsAre):
             return  # errors change nothing
         self.are_known = True
         if answer.apps is not None:
@@ -296,7 +282,7 @@ class AppRouter:
         # An app at the root hides no pages.
         self._reserve(self._serving - reserved - {"/"})
 
-    def _set_processes(self, refs: Sequence[AppRef], settled: bool) -> None:
+    def _set_processes(self, refs: Sequence[messages.AppRef], settled: bool) -> None:
         now = monotonic()
         # A process with a fixed port can restart in another group while its predecessor is still listed.
         groups = {(ref.prefix, ref.endpoint): ref.group for ref in refs}
@@ -438,7 +424,7 @@ class AppRouter:
             visit.process = None
             del self._visits[visit.request.call]
 
-    def _on_reply(self, app: _App, endpoint: str, reply: AppTold) -> None:
+    def _on_reply(self, app: _App, endpoint: str, reply: messages.AppTold) -> None:
         process = app.processes[endpoint]
         app.dispatcher.heard(process, reply.busy, monotonic())
         visits, on_item = self._visits, self._on_item
@@ -450,8 +436,8 @@ class AppRouter:
             elif item.call in self._tunnels:
                 tunnel, _ = self._tunnels[item.call]
                 tunnel.handle_item(item)
-            elif type(item) is AppHead and item.more:
-                process.enqueue(AppLeave(item.call))
+            elif type(item) is messages.AppHead and item.more:
+                process.enqueue(messages.AppLeave(item.call))
 
     def _on_failure(self, app: _App, endpoint: str, why: str) -> None:
         """Disconnect from an app process after a timeout or bad reply, as messages may have been lost."""
@@ -470,7 +456,7 @@ class AppRouter:
         process.close()
         self._table = 0
 
-    def _on_head(self, visit: _AppCall, head: AppHead) -> None:
+    def _on_head(self, visit: _AppCall, head: messages.AppHead) -> None:
         visit.is_answered = True
         if head.status == 101 and visit.request.websocket:
             self._open_tunnel(visit, head)
@@ -515,17 +501,17 @@ class AppRouter:
     def _end_stream(self, visit: _AppCall) -> None:
         """End an event stream without an error, if its client can reconnect."""
         if can_reconnect(visit.request.method):
-            self._leave(visit, AppPart(visit.request.call, b"", more=False))
+            self._leave(visit, messages.AppPart(visit.request.call, b"", more=False))
 
-    def _on_held(self, visit: _AppCall, _: AppHeld) -> None:
+    def _on_held(self, visit: _AppCall, _: messages.AppHeld) -> None:
         visit.pool.began(visit)
         assert visit.process is not None
-        visit.process.enqueue(AppGo(visit.request.call))
+        visit.process.enqueue(messages.AppGo(visit.request.call))
         if visit.request.more:
             self._leave_slot(visit)
             self._begin_task(self._upload(visit))
 
-    def _on_refused(self, visit: _AppCall, _: AppRefused) -> None:
+    def _on_refused(self, visit: _AppCall, _: messages.AppRefused) -> None:
         if not visit.has_slot:
             self._lose(visit)
             return
@@ -537,12 +523,12 @@ class AppRouter:
             self._detach(visit)
             self._submit(visit)
 
-    def _on_taken(self, visit: _AppCall, _: AppTaken) -> None:
+    def _on_taken(self, visit: _AppCall, _: messages.AppTaken) -> None:
         if visit.unacked and visit.window_open is not None:
             visit.unacked.popleft()
             visit.window_open.set()
 
-    def _on_part(self, visit: _AppCall, part: AppPart) -> None:
+    def _on_part(self, visit: _AppCall, part: messages.AppPart) -> None:
         if visit.waiting is not None and not visit.waiting.done():
             visit.waiting.set_result(part)
             if not part.more:
@@ -600,15 +586,15 @@ class AppRouter:
                     refuse(visit.exchange, error.status, TEXT_HEADERS, error.text)
                     visit.settle()
 
-    def _request_part(self, visit: _AppCall, max_bytes: int) -> asyncio.Future[AppPart | Exception]:
+    def _request_part(self, visit: _AppCall, max_bytes: int) -> asyncio.Future[messages.AppPart | Exception]:
         waiting = visit.waiting = self._loop.create_future()
         if visit.process is None:
             waiting.set_result(visit.outcome)
         else:
-            visit.process.enqueue(AppNext(visit.request.call, max_bytes))
+            visit.process.enqueue(messages.AppNext(visit.request.call, max_bytes))
         return waiting
 
-    async def _stream(self, visit: _AppCall, head: AppHead) -> None:
+    async def _stream(self, visit: _AppCall, head: messages.AppHead) -> None:
         try:
             with Claim(self._memory.buffers, 0, visit.app.bucket) as claim:
                 await self._relay_response(visit, head, PartSize(claim))
@@ -622,10 +608,10 @@ class AppRouter:
             if visit.process is not None:
                 self._leave(visit)
 
-    async def _relay_response(self, visit: _AppCall, head: AppHead, size: PartSize) -> None:
+    async def _relay_response(self, visit: _AppCall, head: messages.AppHead, size: PartSize) -> None:
         exchange = visit.exchange
         headers, encoder = compress_stream(exchange, head.status, head.headers, visit.app.bucket)
-        part: AppHead | AppPart = head
+        part: messages.AppHead | messages.AppPart = head
         if any(name == "content-length" for name, _ in head.headers):
             # Most files fit into the socket's buffer, so they start with large parts.
             size.moved(PART_MAX_BYTES)
@@ -648,7 +634,7 @@ class AppRouter:
                 part = outcome
             await stream.send_bytes(await encoder.encode(part.data, False) if encoder else part.data)
 
-    def _open_tunnel(self, visit: _AppCall, head: AppHead) -> None:
+    def _open_tunnel(self, visit: _AppCall, head: messages.AppHead) -> None:
         self._count_as_stream(visit)
         assert visit.process is not None
         tunnel = Tunnel(visit.exchange, visit.process, head)
@@ -675,7 +661,7 @@ class AppRouter:
     def _lose(self, visit: _AppCall) -> None:
         """Fail a transfer or stream that its process will not finish."""
         assert visit.process is not None
-        visit.process.enqueue(AppLeave(visit.request.call))
+        visit.process.enqueue(messages.AppLeave(visit.request.call))
         self._detach(visit)
         self._failed(visit, LOST)
 
@@ -688,12 +674,12 @@ class AppRouter:
             self._leave(visit)
         visit.settle()
 
-    def _leave(self, visit: _AppCall, last_part: AppPart | None = None) -> None:
+    def _leave(self, visit: _AppCall, last_part: messages.AppPart | None = None) -> None:
         process, call = visit.process, visit.request.call
         self._end(visit)
         visit.abort(last_part or ClientGone())
         if process is not None:
-            process.enqueue(AppLeave(call))
+            process.enqueue(messages.AppLeave(call))
 
     def _begin_task(self, work: Coroutine[object, None, None]) -> "asyncio.Task[None]":
         task = self._loop.create_task(work)

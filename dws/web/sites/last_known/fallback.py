@@ -26,8 +26,14 @@ from dws.host.directory import HostDirectory
 from dws.host.disks import default_ports, listed_ports
 from dws.host.roster import Roster
 from dws.protocol.messages import Digests, Locate, Located, ServerRef
-from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE, normalize_prefix, reserved_app_prefix
-from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.names import (
+    CONFIG_PREFIX,
+    ROSTER_PAGE,
+    Kind,
+    kind_of,
+    normalize_prefix,
+    reserved_app_prefix,
+)
 from dws.routing.guards import Token, restricts
 from dws.runtime.log_format import LimitedLog
 from dws.sdk.transport.config_watch import ConfigWatch

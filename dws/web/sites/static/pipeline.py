@@ -31,16 +31,15 @@ from dws.client.download import Replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
 from dws.primitives.cache import Section
-from dws.protocol.addresses import url_path
+from dws.protocol.addresses import is_local_name, url_path
 from dws.protocol.error_table import FAILED_READ_STATUS
-from dws.protocol.public_names import is_local_name
 from dws.protocol.releases import DEPLOY, Release, state_name
 from dws.protocol.urls import STATE, is_content, is_reserved, is_rules_file, normalize_path
 from dws.routing.guards import identifies
 from dws.routing.table import RouteTable
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.history import folder_of
-from dws.tenancy.preview_hosts import SECRET_FIELD, PreviewHost, parse_preview_host
+from dws.tenancy.previews import SECRET_FIELD, PreviewHost, parse_preview_host
 from dws.tenancy.proxies import PLACEHOLDERS
 from dws.tenancy.validation import is_dns_name
 from dws.web.base.auth.permission import Permission, has_access_key, send_error

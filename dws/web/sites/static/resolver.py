@@ -17,7 +17,7 @@ from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import Unreachable
 from dws.primitives.cache import Section
 from dws.protocol.addresses import url_path
-from dws.protocol.namespace import kind_of
+from dws.protocol.names import kind_of
 from dws.protocol.urls import (
     HEADERS,
     INDEX,

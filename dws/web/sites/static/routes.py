@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles, names_above, states_above
 from dws.access.password_settings import Protection, passwords_for
-from dws.access.principal import deployable_sites
+from dws.access.policy import deployable_sites
 from dws.access.site_rules import NO_RULES, Rules
 from dws.access.visibility import hosts_by_prefix, visibility
 from dws.client.download import replaced

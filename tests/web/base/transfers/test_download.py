@@ -16,8 +16,7 @@ from dws.errors import DwsError
 from dws.protocol.limits import MIB
 from dws.stores.disk import page_cache
 from dws.stores.pages.block_checksums import BLOCK_BYTES, BlockChecksums, load_checksums, save_checksums
-from dws.stores.pages.page_files import PageFiles
-from dws.stores.pages.page_layout import fragment_name
+from dws.stores.pages.page_files import PageFiles, fragment_name
 from dws.stores.pages.page_tables import record_key
 from dws.web.base.transfers import download
 from dws.web.base.transfers.resources import Transfers

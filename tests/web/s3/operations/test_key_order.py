@@ -8,7 +8,7 @@ import pytest
 from dws.protocol.messages import PageVersion, Revision
 from dws.sdk.transport.thread_runner import complete
 from dws.web.s3.operations.listing import ListingRange, in_key_order
-from dws.web.s3.wire.names import LATEST, key_of, name_of, span_of
+from dws.web.s3.wire.targets import LATEST, key_of, name_of, span_of
 
 TEXTS = ["".join(it) for length in range(5) for it in product("\t /a", repeat=length)]
 KEYS = [it for it in TEXTS if it and "//" not in f"/{it}"]

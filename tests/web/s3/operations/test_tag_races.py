@@ -13,7 +13,7 @@ from dws.tenancy.records import Bucket
 from dws.web.s3.context.storage import Storage, StoredObject
 from dws.web.s3.operations.tagging import delete_object_tags
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.names import LATEST
+from dws.web.s3.wire.targets import LATEST
 from tests.balancer.desk import record
 
 TAGGED = StoredObject(replace(record("/b/a", 1, b""), packed_extra=with_tags(b"", "k=v")))

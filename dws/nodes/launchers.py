@@ -1,11 +1,12 @@
-"""Starts and watches the backup process of a leading balancer, as `BackupScheduler` decides.
+"""Starts and watches the child processes of a leading balancer, which make backups and send alerts.
 
-The process writes to its standard output to show that it makes progress. It dies with the balancer.
+The backup process writes to its standard output to show that it makes progress. It dies with the balancer.
 """
 
 import logging
 import os
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,9 +15,8 @@ from msgspec import Struct
 from dws.auth.keyring import Keyring
 from dws.balancer.backup_scheduler import BackupScheduler, Kill, Task
 from dws.catalog.catalog import Catalog
-from dws.runtime.child_command import child_command
-from dws.runtime.processes import ChildProcess
-from dws.tenancy.records.backup_schedule import STATE_PAGES, ScheduleState
+from dws.runtime.processes import Backoff, ChildProcess, RestartableChild, child_command
+from dws.tenancy.records.backups import STATE_PAGES, ScheduleState
 
 _log = logging.getLogger("dws.backup")
 
@@ -89,3 +89,20 @@ class BackupLauncher:
 
     def _fingerprint(self) -> str:
         return self._keyring.keys.fingerprint() if self._keyring else ""
+
+
+_RESTART_S: Final = 10.0
+
+
+class WatcherSettings(Struct, frozen=True):
+    """The cluster's id, and the name, the endpoint and the key file of the balancer."""
+
+    cluster: bytes
+    name: str
+    balancer: str
+    keys: Path | None
+
+
+def watcher_process(settings: WatcherSettings) -> RestartableChild:
+    spawn = partial(ChildProcess, child_command("alert-watcher", settings))
+    return RestartableChild("the process that sends alerts", spawn, Backoff(_RESTART_S, _RESTART_S))

@@ -1,18 +1,65 @@
-"""The sizes and checksums of the parts that a multipart object was made from.
+"""How the checksums of an S3 object and the layout of its parts are stored in a page's metadata.
 
-They are kept in the object's metadata, as far as they fit. Equal sizes in a row are stored once, as in
+The parts' sizes and checksums are kept as far as they fit. Equal sizes in a row are stored once, as in
 `8388608*127,4096*1`, so the sizes nearly always do. An object without them counts as a single part.
 """
 
+import hashlib
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import groupby
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import EXTRA_MAX_BYTES, SPANS_MAX
 from dws.protocol.messages import Record
+
+ETAG: Final = "etag"
+CHECKSUM_PREFIX: Final = "x-amz-checksum-"
+
+
+class Hash(Protocol):
+    @property
+    def digest_size(self) -> int: ...
+    def update(self, data: bytes | memoryview, /) -> None: ...
+    def digest(self) -> bytes: ...
+
+
+class Crc:
+    """A CRC function with the interface of a hash object."""
+
+    def __init__(self, extend: Callable[[Any, int], int], digest_size: int) -> None:
+        self.digest_size = digest_size
+        self._extend = extend
+        self._value = 0
+
+    def update(self, data: bytes | memoryview) -> None:
+        self._value = self._extend(data, self._value)
+
+    def digest(self) -> bytes:
+        return self._value.to_bytes(self.digest_size)
+
+
+def _aws_crc(algorithm: str, digest_size: int) -> Crc:
+    from awscrt import checksums  # It is slow to load, and is installed only on Linux.
+
+    return Crc(getattr(checksums, algorithm), digest_size)
+
+
+ALGORITHMS: Final[dict[str, Callable[[], Hash]]] = {
+    "crc32": partial(_aws_crc, "crc32", 4),
+    "crc32c": partial(_aws_crc, "crc32c", 4),
+    "crc64nvme": partial(_aws_crc, "crc64nvme", 8),
+    "md5": partial(hashlib.md5, usedforsecurity=False),
+    "sha1": hashlib.sha1,
+    "sha256": hashlib.sha256,
+    "sha512": hashlib.sha512,
+}
+
+CHECKSUM_NAMES: Final = tuple(CHECKSUM_PREFIX + algorithm for algorithm in ALGORITHMS)
+
 
 PART_SIZES: Final = "part-sizes"
 PART_CHECKSUMS: Final = "part-checksums"

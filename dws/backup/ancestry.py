@@ -1,24 +1,186 @@
-"""Compares a running cluster with the backups in a target, and refuses a cluster that may not write there."""
+"""A cluster's lineage, which decides whether the cluster may continue the backups in a target.
 
+Just before a backup is published, its cluster stores a new random *mark*, which the backup records too. A
+cluster that has this mark therefore has seen all that is in the backup, and an earlier copy of it has not.
+The page with the lineage has only user metadata, so it can be written on full disks.
+"""
+
+import secrets
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
+from enum import Enum, auto
 from typing import Final
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.ancestry.record import read_lineage
-from dws.backup.ancestry.rules import Origin, Verdict, judge
 from dws.backup.base.interface import Backups, BackupWriter, DamagedManifest, Reporter
-from dws.backup.base.manifest import CONTENT_KINDS, Dispute, Takeover
+from dws.backup.base.manifest import CONTENT_KINDS, Dispute, Position, Takeover
 from dws.backup.base.retention import Retention
-from dws.errors import Conflict, DwsError, IntegrityError
+from dws.errors import Conflict, DwsError, IntegrityError, NotAllowed
 from dws.primitives.stored_times import DOWNTIME_MAX_S, is_misdated
+from dws.protocol.messages import ABSENT, ClusterStatus
 from dws.protocol.temporary_pages import is_temporary
 from dws.runtime.spill import difference
+from dws.sdk.audited import RecordWrite, write_records, write_status
 from dws.sdk.client import Client
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.records.backups import LINEAGE_PAGE, SCHEDULE_PAGE, schedule_of
+from dws.tenancy.records.opaque import BACKUP_DEFAULTS
+
+#: This many marks fit in a page's user metadata.
+MARKS_MAX: Final = 256
+MARK_BYTES: Final = 4
+_TAKEOVERS_MAX: Final = 8
+
+
+class Verdict(Enum):
+    """How a cluster relates to the newest backup of a target."""
+
+    CONTINUES = auto()
+    RESTORED = auto()
+    TAKEN_OVER = auto()
+    BEHIND = auto()
+    DIVERGED = auto()
+    FOREIGN = auto()
+
+    @property
+    def may_write(self) -> bool:
+        return self in (Verdict.CONTINUES, Verdict.RESTORED, Verdict.TAKEN_OVER)
+
+
+class Origin(Struct, frozen=True):
+    """The cluster that a backup was made of. `position` is None if a release before 0.6.0 made the backup."""
+
+    backup: str
+    cluster: str
+    position: Position | None
+
+    @property
+    def id(self) -> str:
+        return f"{self.cluster[:16]}/{self.backup}"
+
+
+class Lineage(Struct, frozen=True):
+    """What a cluster remembers of its backups, in all targets.
+
+    Attributes:
+        count: The number of marks that it has ever stored.
+        marks: The latest of them, oldest first.
+        restored: The id of the backup of another cluster that was last restored in full.
+        taken_over: The ids of the backups after which an operator has allowed it to continue.
+    """
+
+    cluster: str
+    count: int = 0
+    marks: tuple[str, ...] = ()
+    restored: str = ""
+    taken_over: tuple[str, ...] = ()
+
+    def with_mark(self, mark: str) -> "Lineage":
+        return replace(self, count=self.count + 1, marks=(*self.marks, mark)[-MARKS_MAX:])
+
+    def with_takeover(self, origin: Origin) -> "Lineage":
+        return replace(self, taken_over=(*self.taken_over, origin.id)[-_TAKEOVERS_MAX:])
+
+    def position(self, epoch: int, run_id: str, decision: int) -> Position:
+        return Position(self.count, self.marks[-1] if self.marks else "", epoch, run_id, decision)
+
+
+def judge(lineage: Lineage, now: Position, origin: Origin) -> Verdict:
+    """Return how a cluster that has this lineage, and is at the position `now`, relates to a backup."""
+    if origin.id in lineage.taken_over:
+        return Verdict.TAKEN_OVER
+    if origin.cluster != lineage.cluster:
+        return Verdict.RESTORED if origin.id == lineage.restored else Verdict.FOREIGN
+    if (then := origin.position) is None:
+        return Verdict.CONTINUES
+    if (later_marks := lineage.count - then.marks) < 0:
+        return Verdict.BEHIND
+    # A forgotten mark is accepted, or frequent backups to one target would lock the cluster out of another.
+    if later_marks < len(lineage.marks) and lineage.marks[-1 - later_marks] != then.mark:
+        return Verdict.DIVERGED
+    # A backup with a read key has no mark of its own, so only the catalog's counters can show a difference.
+    if now.epoch < then.epoch or now.decision < then.decision:
+        return Verdict.BEHIND
+    if now.epoch == then.epoch and now.run_id != then.run_id:
+        return Verdict.DIVERGED
+    return Verdict.CONTINUES
+
+
+_ATTEMPTS: Final = 5
+_WRITE_TIMEOUT_S: Final = 15.0
+
+
+def read_lineage(client: Client) -> tuple[Lineage, Position]:
+    """Return the cluster's lineage and its current position."""
+    lineage, _, status = _read(client)
+    return lineage, lineage.position(status.epoch, status.run_id, status.decision)
+
+
+def add_mark(client: Client, reporter: Reporter) -> Position:
+    """Store a new mark if that is possible, and return the position for a backup that is listed in full."""
+    mark = secrets.token_hex(MARK_BYTES)
+    _change_if_possible(client, lambda it: it.with_mark(mark), reporter, "this backup")
+    return read_lineage(client)[1]
+
+
+def note_restore(client: Client, archive: Backups, backup: str, reporter: Reporter) -> None:
+    """Remember that the cluster has all of another cluster's backup, so that it may replace that cluster."""
+    origin, cluster = Origin(backup, archive.cluster(backup), None), client.status().cluster
+    [page] = client.stat([SCHEDULE_PAGE])
+    # With a schedule, the next run would take the target over before anybody is asked or warned.
+    if origin.cluster != cluster.hex() and schedule_of(page.record if page else None, cluster) is None:
+        _change_if_possible(client, lambda it: replace(it, restored=origin.id), reporter, "this restore")
+
+
+def take_over(client: Client, target: str, origin: Origin) -> None:
+    """Let the cluster continue after this backup, but after no later one. This needs the admin role."""
+    entry = AuditEntry(time.time(), "", "backup take-over", target, f"after backup {origin.backup}")
+    _change(client, lambda it: it.with_takeover(origin), entry)
+
+
+def _change_if_possible(
+    client: Client, edit: Callable[[Lineage], Lineage], reporter: Reporter, event: str
+) -> None:
+    try:
+        _change(client, edit)
+    except DwsError as error:
+        if not isinstance(error, NotAllowed):  # a key without the admin role is normal
+            reporter.warn(f"the cluster could not add {event} to the ancestry of its backups: {error}")
+
+
+def _read(client: Client) -> tuple[Lineage, int, ClusterStatus]:
+    """Return the lineage, the version of its page, and a status that is at least as new."""
+    [page], status = client.stat([LINEAGE_PAGE]), client.status()
+    empty = Lineage(status.cluster.hex())
+    if page is None:
+        return empty, ABSENT, status
+    try:
+        found = msgspec.json.decode(page.record.extra.get(BACKUP_DEFAULTS.entry, ""), type=Lineage)
+    except msgspec.DecodeError:
+        found = empty  # the cluster then counts as behind, and a takeover replaces the page
+    # A restore before 0.5.0 may have left another cluster's page here.
+    return found if found.cluster == empty.cluster else empty, page.record.version, status
+
+
+def _change(client: Client, edit: Callable[[Lineage], Lineage], entry: AuditEntry | None = None) -> None:
+    for _ in range(_ATTEMPTS):
+        before, version, _ = _read(client)
+        lineage = edit(before)
+        write = RecordWrite(LINEAGE_PAGE, lineage, BACKUP_DEFAULTS.extra_of(lineage), version)
+        with suppress(Conflict):
+            if entry:
+                client.internal.run(write_records, [write], entry)
+            else:
+                client.internal.run(write_status, write, _WRITE_TIMEOUT_S)
+            return
+    raise Conflict(f"other backups changed {LINEAGE_PAGE} first, {_ATTEMPTS} times in a row; try again")
+
 
 #: For this long after a takeover, pruning spares all earlier backups.
 SPARED_DAYS: Final = 30

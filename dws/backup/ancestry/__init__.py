@@ -1,1 +1,0 @@
-"""Keeps a clone, a rolled-back cluster or a rehearsal from replacing the backups of the real cluster."""

@@ -1,1 +1,0 @@
-"""The recovery of a whole cluster from a backup, on an empty host."""

@@ -1,1 +1,0 @@
-"""The stored metadata of S3 objects, on which the S3 gateway, imports and restores must agree."""
