@@ -59,6 +59,16 @@ def test_drill_notices_a_lost_and_a_revived_file(tmp_path: Path) -> None:
             del outcomes[name]
 
 
+def test_volume_is_released_although_another_namespace_has_copied_its_mount(tmp_path: Path) -> None:
+    with ExitStack() as outer, ExitStack() as stack:
+        Volume(Host(tmp_path / "host", "127.0.0.1"), "ext4", stack)
+        command = ["unshare", "--mount", "sh", "-c", "echo; read line"]
+        other = outer.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        assert other.stdout.readline()
+        stack.close()
+        assert str(tmp_path) not in Path(f"/proc/{other.pid}/mounts").read_text()
+
+
 def test_data_that_a_failed_sync_has_dropped_is_not_read_from_the_cache(tmp_path: Path) -> None:
     """Otherwise the next start would replay it, and take it for durable after a successful sync."""
     with ExitStack() as stack:

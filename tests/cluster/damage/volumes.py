@@ -52,6 +52,10 @@ def _unmount(path: Path) -> None:
         return not path.is_mount()
 
     until(is_unmounted, f"{path} is unmounted")
+    # A mount namespace that another test has made meanwhile has a copy of the mount, which keeps the device
+    # busy and its cache filled. Removing the mount point detaches all copies.
+    path.rmdir()
+    path.mkdir()
 
 
 def _readers_of(file: Path, then: str) -> set[int]:
@@ -103,7 +107,8 @@ class Volume:
         ]  # fmt: skip
         command = ["nbdfuse", home / "fuse", "--command", *server]
         # Ctrl-C must not take the device away from under the file system.
-        resources.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL, start_new_session=True))
+        process = subprocess.Popen(command, stderr=subprocess.DEVNULL, start_new_session=True)
+        resources.callback(resources.enter_context(process).kill)
         resources.callback(_unmount, home / "fuse")
         until((home / "fuse/nbd").exists, "nbdfuse has started")
         return home / "fuse/nbd"
