@@ -120,9 +120,11 @@ def first_host_lost(stage: Stage) -> Iterator[None]:
     stage.switch_off(second)
     run_dws("host", "recover", "--data", second.directory.path, "--yes")
     stage.members.remove(first)
+    stage.findings.awaits_confirmation = True
     stage.switch_on(second)
     second.wait_for_log("\nup: ")
     second.command("bucket", "confirm", "/")
+    stage.findings.awaits_confirmation = False
     second.command("host", "remove", name_of(first), "--timeout", "2m")
     stage.add_host()
 

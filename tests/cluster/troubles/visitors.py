@@ -13,6 +13,7 @@ WAIT_MAX_S = 3.0
 SECRET = b"only for members"
 USER, PASSWORD = "ann", "correct-horse-battery"
 _AUTHORIZATION = {"Authorization": "Basic " + base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()}
+_CLOSED = b"is closed after a recovery"
 _TIMEOUT_S = 15.0
 _PAUSE_S = 0.1
 
@@ -71,6 +72,8 @@ class Findings:
     def __init__(self) -> None:
         self.problems: list[str] = []
         self.wait_max_s = WAIT_MAX_S
+        #: True from a recovery until its confirmation, while the sites are meant to be closed.
+        self.awaits_confirmation = False
         self._counts: Counter[str] = Counter()
         self._longest_wait_s = 0.0
         self._lock = threading.Lock()
@@ -123,10 +126,11 @@ class Visitors:
         turns = itertools.count()
         while not self._stopped.wait(_PAUSE_S):
             if pages := public.copy():
-                page = pages[next(turns) % len(pages)]
+                page, may_be_closed = pages[next(turns) % len(pages)], self._findings.awaits_confirmation
                 response = visit(self._url, page)
                 self._findings.count(response)
-                self._report(page, public_problem(page, response, self._findings.wait_max_s))
+                if not (may_be_closed and response.status == 503 and _CLOSED in response.body):
+                    self._report(page, public_problem(page, response, self._findings.wait_max_s))
 
     def _read_protected(self, page: Page) -> None:
         # A visit with the password brings the page into the gateway's caches.
