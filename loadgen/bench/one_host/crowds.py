@@ -195,20 +195,23 @@ async def _run(crowd: Crowd, transfer: Callable[[int], Awaitable[float]]) -> Cro
 def measure_crowds(run: Run, directory: Path) -> None:
     run.say("crowds on slow lines: a dws host, and Caddy plus MinIO")
     gallery = Gallery(directory / "root" / "site", is_small=run.sizes == SMALL)
-    with side_by_side(run, directory, gallery.directory) as sides, run.watched():
-        asyncio.run(_send_crowds(run, sides, gallery))
+    # Each crowd gets new servers, because MinIO keeps the memory of the uploads for minutes.
+    for name, rows in table.SLOW_CROWD_ROWS.items():
+        if run.wants(*rows):
+            (own := directory / name).mkdir()
+            with side_by_side(run, own, gallery.directory) as sides, run.watched():
+                asyncio.run(_send_crowd(run, name, sides, gallery))
 
 
-async def _send_crowds(run: Run, sides: Sequence[Side], gallery: Gallery) -> None:
+async def _send_crowd(run: Run, name: str, sides: Sequence[Side], gallery: Gallery) -> None:
     phones, many = (it.small() if run.sizes == SMALL else it for it in (PHONES, MANY_VIEWERS))
-    if run.wants(*table.SLOW_CROWD_ROWS["phones"]):
+    if name == "phones":
         # Uploads take long and little CPU time, so both sides take them at once.
-        await asyncio.gather(
-            *(_measure(run, it, "phones", upload_photos(it.store.bucket(), phones)) for it in sides)
-        )
-    if run.wants(*table.SLOW_CROWD_ROWS["many"]):
+        uploads = (_measure(run, it, name, upload_photos(it.store.bucket(), phones)) for it in sides)
+        await asyncio.gather(*uploads)
+    else:
         for side in sides:
-            await _measure(run, side, "many", Viewers(gallery, side.site_url).view_photos(many))
+            await _measure(run, side, name, Viewers(gallery, side.site_url).view_photos(many))
 
 
 async def _measure(run: Run, side: Side, name: str, crowd: Awaitable[CrowdResult]) -> None:
