@@ -5,8 +5,6 @@ PYTHON ?=
 BENCH  ?=
 TESTS  ?=
 FUZZ_S ?= 600
-# A directory for the files of the fast tests. pytest empties it first.
-FAST_TMP ?=
 ORDER  ?= 1
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -87,8 +85,7 @@ bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, Garage, nginx and Seaw
 	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
 test: $(STAMPS)/collected ## run the fast tests in four processes, shuffled; ORDER=2 picks another order
-	@$(PYTEST) $(SPREAD) -m 'not slow' -p randomly --randomly-seed $(ORDER) --randomly-dont-reset-seed \
-	    $(if $(FAST_TMP),--basetemp='$(FAST_TMP)')
+	@$(PYTEST) $(SPREAD) -m 'not slow' -p randomly --randomly-seed $(ORDER) --randomly-dont-reset-seed
 
 test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in five processes; needs chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) -m slow
