@@ -195,23 +195,25 @@ async def _run(crowd: Crowd, transfer: Callable[[int], Awaitable[float]]) -> Cro
 def measure_crowds(run: Run, directory: Path) -> None:
     run.say("crowds on slow lines: a dws host, and Caddy plus MinIO")
     gallery = Gallery(directory / "root" / "site", is_small=run.sizes == SMALL)
-    # Each crowd gets new servers, because MinIO keeps the memory of the uploads for minutes.
-    for name, rows in table.SLOW_CROWD_ROWS.items():
-        if run.wants(*rows):
+    # Each crowd gets new servers, because MinIO still holds the memory of the uploads when they have ended.
+    for name, measure in (("phones", _measure_phones), ("many", _measure_viewers)):
+        if run.wants(*table.SLOW_CROWD_ROWS[name]):
             (own := directory / name).mkdir()
             with side_by_side(run, own, gallery.directory) as sides, run.watched():
-                asyncio.run(_send_crowd(run, name, sides, gallery))
+                asyncio.run(measure(run, sides, gallery))
 
 
-async def _send_crowd(run: Run, name: str, sides: Sequence[Side], gallery: Gallery) -> None:
-    phones, many = (it.small() if run.sizes == SMALL else it for it in (PHONES, MANY_VIEWERS))
-    if name == "phones":
-        # Uploads take long and little CPU time, so both sides take them at once.
-        uploads = (_measure(run, it, name, upload_photos(it.store.bucket(), phones)) for it in sides)
-        await asyncio.gather(*uploads)
-    else:
-        for side in sides:
-            await _measure(run, side, name, Viewers(gallery, side.site_url).view_photos(many))
+async def _measure_phones(run: Run, sides: Sequence[Side], gallery: Gallery) -> None:
+    """Let both sides take the uploads at once, because uploads take long and need little CPU time."""
+    crowd = PHONES.small() if run.sizes == SMALL else PHONES
+    uploads = (_measure(run, it, "phones", upload_photos(it.store.bucket(), crowd)) for it in sides)
+    await asyncio.gather(*uploads)
+
+
+async def _measure_viewers(run: Run, sides: Sequence[Side], gallery: Gallery) -> None:
+    crowd = MANY_VIEWERS.small() if run.sizes == SMALL else MANY_VIEWERS
+    for side in sides:
+        await _measure(run, side, "many", Viewers(gallery, side.site_url).view_photos(crowd))
 
 
 async def _measure(run: Run, side: Side, name: str, crowd: Awaitable[CrowdResult]) -> None:
