@@ -20,7 +20,7 @@ from dws.hazards import ALLOW_LOSSES, Hazard, exposure
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, ClusterStatus, Record
 from dws.routing.review import first_password_hazards
-from dws.sdk import config_calls, password_calls, publication
+from dws.sdk import config_calls, password_review, publication
 from dws.sdk.audited import RecordWrite, check_gateways_serve
 from dws.sdk.calls import ClientCalls
 from dws.sdk.internals import Internals
@@ -183,7 +183,7 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         if old is None or old.target != new.target:
             if new.prefix:
                 await config_calls.check_root_proxy(self, config, new.host)
-            copies, hazards = await password_calls.follow_domain(self, config, new)
+            copies, hazards = await password_review.follow_domain(self, config, new)
             # The file's own passwords for a folder replace those that would follow the domain there.
             copies = [it for it in copies if it.prefix not in self._protected]
             # The file would not manage a copy of its own password, which would then outlast every change.
@@ -231,15 +231,15 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
             check_gateways_serve(self._world.status, "a bcrypt hash")
         prefix, hazards = record.prefix, []
         if passwords.is_folder_prefix(prefix) and (prefix, record.previews) not in config.passwords:
-            meant = await password_calls.meant_prefix(self, config, prefix)
+            meant = await password_review.meant_prefix(self, config, prefix)
             # A folder that the file publishes or creates is no typo, even while it is empty.
             if prefix[1:-1] in config.buckets.keys() | self._world.config.domains_by_folder.keys():
                 meant = prefix
-            hazards = await password_calls.new_password_hazards(self, config, prefix, meant, record.previews)
+            hazards = await password_review.new_password_hazards(self, config, prefix, meant, record.previews)
         if not record.previews and (prefix, False) not in config.passwords:
             planned = config.changed(domains=self._world.config.domains)
             hazards += first_password_hazards(planned, prefix, record.user)
-        return replace(record, set_at=password_calls.password_time(config, prefix)), hazards
+        return replace(record, set_at=password_review.password_time(config, prefix)), hazards
 
     async def _password_removal(self, record: SitePassword) -> list[Hazard]:
         config, prefix = self.config, record.prefix
@@ -259,7 +259,7 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         hazards = [exposure(text, "keep a password for it in the file")] if is_served else []
         if is_folder and not record.previews:
             hazards += await publication.password_removal_hazards(self, after, prefix)
-            hazards += await password_calls.doubling_hazards(self, config, after, prefix) if outer else []
+            hazards += await password_review.doubling_hazards(self, config, after, prefix) if outer else []
         return hazards
 
     async def _receiver(self, change: Change) -> Receiver:

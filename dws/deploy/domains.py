@@ -20,7 +20,7 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.certificate_calls import read_preview_budget
 from dws.sdk.client import Client, calls_of
 from dws.sdk.config_calls import check_root_proxy
-from dws.sdk.password_calls import follow_domain, with_passwords
+from dws.sdk.password_review import follow_domain, with_passwords
 from dws.sdk.publication import domain_hazards
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry

@@ -46,7 +46,7 @@ from dws.sdk.paging import versions_of
 from dws.tenancy.history import covers_name
 from dws.tenancy.records import Bucket
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import Metadata, encoded, sent_metadata
+from dws.web.s3.wire.metadata import Metadata, encoded_tags, sent_metadata
 from dws.web.s3.wire.targets import key_of, name_of, unchecked_name
 from dws.web.server.request_fields import HeaderFields
 
@@ -244,7 +244,8 @@ class KeyReader:
 
 def labelled(version: SourceVersion, labels: Labels) -> Wanted:
     lock = ObjectLock(labels.retention_mode.lower(), float(labels.retain_until), labels.has_legal_hold)
-    return Wanted(id_of(version), version, encoded(labels.tags), lock, has_partial_labels=labels.is_partial)
+    tags = encoded_tags(labels.tags)
+    return Wanted(id_of(version), version, tags, lock, has_partial_labels=labels.is_partial)
 
 
 def _with_imported_id(version: SourceVersion, listed: Sequence[PageVersion]) -> SourceVersion:

@@ -28,7 +28,7 @@ from dws.sdk.audited import RecordWrite, author_of, check_gateways_serve, write_
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.password_calls import covers_anything, follow_domain, with_passwords
+from dws.sdk.password_review import covers_anything, follow_domain, with_passwords
 from dws.sdk.publication import action_removal_hazards, bucket_hazards, domain_hazards
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import audit, bucket_history, records, validation

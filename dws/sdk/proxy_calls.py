@@ -14,7 +14,7 @@ from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
 from dws.routing.validation import checked_domain
 from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
 from dws.sdk.config_calls import check_same_certificate, check_unreserved
-from dws.sdk.password_calls import follow_domain
+from dws.sdk.password_review import follow_domain
 from dws.sdk.publication import proxy_removal_hazards, root_proxy_hazards
 from dws.sdk.site_calls import SiteCalls
 from dws.tenancy import proxies

@@ -16,7 +16,7 @@ from dws.protocol.messages import FrontEndStatus
 from dws.protocol.names import FILES, RELEASES
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
-from dws.sdk.password_calls import apply_addressed_passwords
+from dws.sdk.password_review import apply_addressed_passwords
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig

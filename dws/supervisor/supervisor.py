@@ -26,7 +26,7 @@ from dws.runtime.files.atomic_files import retire, write_atomic
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, exit_text
 from dws.sdk.client import Client, connect
-from dws.sdk.password_calls import apply_addressed_passwords
+from dws.sdk.password_review import apply_addressed_passwords
 from dws.sdk.root_defaults import ROOT_AUTHOR, contradiction, store_root_defaults
 from dws.stores.etcd.address import NO_PEERS
 from dws.supervisor import balancer_catalogs, etcd_members

@@ -12,7 +12,7 @@ from dws.cli import exits
 from dws.protocol.names import reservation_name
 from dws.sdk import password_calls
 from dws.sdk.audited import RecordWrite, write_records
-from dws.sdk.password_calls import apply_addressed_passwords
+from dws.sdk.password_review import apply_addressed_passwords
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.passwords import hash_password
 from dws.tenancy.records import SitePassword

@@ -8,7 +8,7 @@ from dws.errors import BadName, Refused
 from dws.protocol.limits import PROXIES_MAX
 from dws.protocol.messages import ALIVE, DEAD, FrontEndStatus
 from dws.sdk.audited import check_gateways_serve
-from dws.sdk.password_calls import is_typo
+from dws.sdk.password_review import is_typo
 from dws.tenancy import proxies
 from dws.tenancy.passwords import password_infos, protected_prefixes
 from dws.tenancy.records import Domain, Proxy, SitePassword

@@ -13,7 +13,7 @@ from dws.cli.times import keep_seconds
 from dws.primitives.plurals import counted
 from dws.primitives.units import is_off
 from dws.sdk.client import Client
-from dws.sdk.password_calls import covers_anything
+from dws.sdk.password_review import covers_anything
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOMAINS, PROXIES, Domain, Proxy, view_of

@@ -14,7 +14,7 @@ from dws.web.s3.wire.metadata import (
     BUCKET_TAGS_MAX,
     OBJECT_TAGS_MAX,
     Tags,
-    encoded,
+    encoded_tags,
     parse_tagging,
     stored_metadata,
     stored_tags,
@@ -45,7 +45,7 @@ async def _replace_object_tags(storage: Storage, request: S3Request, tags: Tags)
     stored_metadata(record).with_tags(tags)  # checks the size
     if tags != (old_tags := stored_tags(record)):
         enforce(decide_tags(request.sender, request.settings, record.name, old_tags, tags))
-        step = Step(Action.TAG, record.name, record.version, tags=encoded(tags))
+        step = Step(Action.TAG, record.name, record.version, tags=encoded_tags(tags))
         try:
             await _commit_tags(storage, request, step)
         except NotFound:

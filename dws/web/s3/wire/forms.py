@@ -92,7 +92,7 @@ class Form:
         if "acl" in self.fields:
             named["x-amz-acl"] = self.fields["acl"]
         if "tagging" in self.fields:
-            named[TAGS] = metadata.encoded(
+            named[TAGS] = metadata.encoded_tags(
                 metadata.parse_tagging(self.fields["tagging"].encode(), metadata.OBJECT_TAGS_MAX)
             )
         # S3's default. The type in the file's own part is not used, because no policy can restrict it.

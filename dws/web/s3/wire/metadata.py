@@ -44,7 +44,7 @@ _VALUE_MAX_CHARS: Final = 256
 _ESCAPES: Final = {ord(each): f"%{ord(each):02X}" for each in "%&=+"}
 
 
-def encoded(tags: Tags) -> str:
+def encoded_tags(tags: Tags) -> str:
     return "&".join(f"{key.translate(_ESCAPES)}={value.translate(_ESCAPES)}" for key, value in tags)
 
 
@@ -120,8 +120,6 @@ _FORM_TYPE: Final = "application/x-www-form-urlencoded"
 #: Some S3 clients send this content type by default, so it may mean either "binary" or "unknown".
 _BINARY_TYPE: Final = "binary/octet-stream"
 _TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
-
-
 _STANDARD: Final = "STANDARD"
 #: aws-cli skips the objects of these classes, unless it sees that they have been restored.
 _ARCHIVES: Final = ("GLACIER", "DEEP_ARCHIVE")
@@ -142,7 +140,7 @@ class Metadata(Struct, frozen=True):
         """Return this metadata with tags. Raises S3Error if they exceed the size limit together."""
         if not tags:
             return self
-        tagged = self.plus({TAGS: encoded(tags)})
+        tagged = self.plus({TAGS: encoded_tags(tags)})
         _check_size(tagged.pairs)
         return tagged
 
