@@ -18,9 +18,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.base.interface import Backups, BackupWriter, DamagedManifest, Reporter
+from dws.backup.base.interface import Backups, BackupWriter, DamagedManifest, Reporter, Retention
 from dws.backup.base.manifest import CONTENT_KINDS, Dispute, Position, Takeover
-from dws.backup.base.retention import Retention
 from dws.errors import Conflict, DwsError, IntegrityError, NotAllowed
 from dws.primitives.stored_times import DOWNTIME_MAX_S, is_misdated
 from dws.protocol.messages import ABSENT, ClusterStatus

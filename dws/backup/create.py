@@ -9,11 +9,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.backup.ancestry import add_mark, admit
-from dws.backup.base.interface import BackupWriter, Reporter
+from dws.backup.base.interface import PAUSE_MAX_S, BackupWriter, Reporter, Retention
 from dws.backup.base.manifest import (
     BackupFooter,
 )
-from dws.backup.base.retention import PAUSE_MAX_S, Retention
 from dws.backup.baseline import baseline_for, describe_loss
 from dws.backup.listing import open_listing
 from dws.backup.saver import Saver

@@ -4,8 +4,8 @@ import threading
 
 from blake3 import blake3
 
+from dws.backup.base.interface import Retention
 from dws.backup.base.manifest import BackupEntry
-from dws.backup.base.retention import Retention
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.reader import reading
 from dws.backup.encrypted.writer import writing

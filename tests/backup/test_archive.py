@@ -9,7 +9,7 @@ import pytest
 from blake3 import blake3
 
 from dws.backup.archive import Archive, BackupEntry, BackupFooter, WritableArchive, writable
-from dws.backup.base.retention import Retention
+from dws.backup.base.interface import Retention
 from dws.errors import ConfigError, DwsError, IntegrityError
 from tests.stores.interruptions import failing
 

@@ -15,8 +15,7 @@ from nacl.secret import SecretBox
 
 from dws.auth.keys import ClusterKeys
 from dws.backup.ancestry import Standing, standing_of
-from dws.backup.base.interface import BackupRunning, BackupWriter, Reporter
-from dws.backup.base.retention import Retention
+from dws.backup.base.interface import BackupRunning, BackupWriter, Reporter, Retention
 from dws.backup.create import BackupResult, back_up, last_scheduled_backup
 from dws.backup.encrypted.reader import inspecting
 from dws.backup.key_record import load_write_key

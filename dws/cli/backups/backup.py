@@ -14,9 +14,8 @@ import click
 from dws.auth.keys import ClusterKeys
 from dws.backup import ancestry
 from dws.backup.ancestry import SPARED_DAYS, Standing, Verdict, standing_of
-from dws.backup.base.interface import BackupRunning, BackupWriter
+from dws.backup.base.interface import BackupRunning, BackupWriter, Retention
 from dws.backup.base.manifest import BackupFooter
-from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up, prune, record_run
 from dws.backup.schedule.control import read_state
 from dws.backup.stores.s3_access import S3Access, S3Location

@@ -18,8 +18,8 @@ from dws.backup.ancestry import (
     judge,
 )
 from dws.backup.archive import writable
+from dws.backup.base.interface import Retention
 from dws.backup.base.manifest import Dispute, Position, Takeover
-from dws.backup.base.retention import Retention
 from dws.backup.create import _cautious_time
 from dws.protocol.limits import EXTRA_MAX_BYTES
 

@@ -11,8 +11,8 @@ from dws.backup import ancestry
 from dws.backup.ancestry import Verdict
 from dws.backup.archive import writable
 from dws.backup.base import interface
+from dws.backup.base.interface import Retention
 from dws.backup.base.manifest import Position
-from dws.backup.base.retention import Retention
 from dws.backup.encrypted.writer import writing
 from dws.backup.recovery import _cluster_keys
 from dws.errors import Conflict

@@ -4,7 +4,7 @@ from datetime import date, timedelta
 
 import pytest
 
-from dws.backup.base.retention import Retention
+from dws.backup.base.interface import Retention
 
 BACKUPS = ["20261031T03", "20261227T03", "20261231T03", "20270101T03", "20270101T15"]
 

@@ -8,7 +8,7 @@ import pytest
 import zstandard
 
 from dws.backup.base.buffers import own_buffers
-from dws.backup.base.retention import Retention
+from dws.backup.base.interface import Retention
 from dws.backup.encrypted import lists, packer, reader
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.reader import reading

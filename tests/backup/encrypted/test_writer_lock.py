@@ -6,8 +6,7 @@ import time
 
 import pytest
 
-from dws.backup.base.interface import BackupRunning
-from dws.backup.base.retention import Retention
+from dws.backup.base.interface import BackupRunning, Retention
 from dws.backup.create import prune
 from dws.backup.encrypted import lock
 from dws.backup.encrypted.layout import LOCKS, new_name
