@@ -1,4 +1,4 @@
-"""Keeps passwords on the URLs that they were meant for, when one is set and when a domain changes."""
+"""Checks that a new password covers its intended URLs, and that a changed domain keeps its passwords."""
 
 import re
 import time
@@ -73,7 +73,7 @@ async def meant_prefix(client: ClientCalls, config: ClusterConfig, prefix: str) 
 
 
 def is_typo(first: str, second: str) -> bool:
-    """Return True if two names differ only in letter case, or by one slip of the hand.
+    """Return True if two names differ only in letter case, or by one wrong, extra or swapped character.
 
     Names of a series, such as `shop` and `shop2` or `client-a` and `client-b`, are no typos.
     """
@@ -89,7 +89,7 @@ async def new_password_hazards(
     client: ClientCalls, config: ClusterConfig, prefix: str, meant: str, previews: bool
 ) -> list[Hazard]:
     """Return the hazards of a folder's first password. `meant` is the result of `meant_prefix`."""
-    # A name that resembles a protected folder is that of its new neighbour, or else exposes nothing.
+    # If the similar folder already has a password, a typo exposes nothing, so the name is accepted.
     is_mistaken = meant != prefix and (meant, previews) not in config.passwords
     host, path = host_and_path(meant[1:], config)
     if (domain := host and config.domain_of(host)) and not await _is_folder(client, config, meant):
@@ -114,7 +114,7 @@ async def doubling_hazards(
 async def apply_addressed_passwords(client: ClientCalls, by: str) -> None:
     """Apply the passwords that dws 0.7.0 stored for a folder although they were given by address."""
     changes = await _addressed_passwords(client, await client.internal.config())
-    # During a recovery, a later change of these passwords may still be missing.
+    # Do not write during a recovery, because newer versions of these records may not be back yet.
     if changes and not (await client.status()).closed:
         entry = AuditEntry(time.time(), by, "password set", shown_prefix(changes[0].prefix), "by address")
         await write_records(client, [RecordWrite.of(it, ANY) for it in changes], entry)
@@ -181,7 +181,10 @@ async def follow_domain(
 
 
 class _DomainMove:
-    """The guards of a domain that gets another target. `names` are the files that it will serve."""
+    """Compares the passwords and blocking rules of a domain's old and new targets.
+
+    `names` are the files that the domain will serve from the new target.
+    """
 
     def __init__(
         self, config: ClusterConfig, old: Domain, new: Domain, names: Iterable[str],
@@ -234,7 +237,7 @@ class _DomainMove:
         opened = [it for it in paths if blocks.opens_file(it, it)]
         for path in (*opened, *blocks.opened_app_paths(f"{it}/" for it in proxies)):
             if not setting_for(self._after, target + path[1:]):
-                # A password has no wildcards, so it belongs on the folder above the first one.
+                # Passwords do not support wildcards, so use the folder above the first wildcard.
                 self._lost[_WILDCARD.sub("/", path)] = ""
 
     def hazards(self, proxy_path: str) -> list[Hazard]:
@@ -253,7 +256,7 @@ class _DomainMove:
         return [it for it in hazards if it.names]
 
     def _may_replace(self, own: PasswordSetting, setting: PasswordSetting) -> bool:
-        # A removed domain's passwords give way to those that were set later.
+        # If the old domain was removed, its passwords must not replace newer ones of the new target.
         return bool(own.users) and not (self._old.removed_at and _set_at(own) > _set_at(setting))
 
     def _has_other_address(self, prefix: str) -> bool:
@@ -305,21 +308,21 @@ def _guarded_paths(
     keys = sorted(it for it in found if overlap(it[0], root))
     if root == ROOT:  # such a domain serves no customer's bucket, and no other domain's proxies
         keys = [it for it in keys if is_folder_prefix(it[0]) and not config.bucket(top_folder(it[0]))]
-    # All outer prefixes have the path "", and the longest one comes last.
+    # Every prefix at or above `root` maps to "". The longest is sorted last, so its setting wins.
     return {(it[len(root) :], previews): found[it, previews] for it, previews in keys}
 
 
 async def _served_rules(
     client: ClientCalls, config: ClusterConfig, prefix: str, release: _RuleFiles | None = None
 ) -> tuple[Iterable[str], dict[str, bytes | None]]:
-    """Return the files below a prefix, and its password files and `_redirects`. None means unreadable."""
+    """Return the file names below a prefix, and the content of its rule files (None if unreadable)."""
     if not prefix:
         return (), {}
     served = await served_files(client, prefix, is_deploying=release is not None)
     pages = {it: file for it, file in served.files.items() if can_protect(it)}
     for name in password_files_for(prefix[:-1]) if prefix != ROOT else ():
         pages |= (await served_files(client, name)).files
-    # The rules of a release apply in every bucket.
+    # A rule file applies if it is part of a deployed release, or if its bucket is a site.
     names = (it for it in pages if pages[it].page != it or is_in_site(config.buckets, it))
     files: dict[str, bytes | None] = dict.fromkeys(names)
     for name in sorted(files, key=len)[:_RULE_FILES_MAX]:
