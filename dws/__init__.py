@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     from dws.tenancy.records.proxies import Proxy as Proxy
     from dws.tenancy.records.proxies import ProxyUpstream as ProxyUpstream
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 #: The public names of each module. The classes of `dws.errors` are public too.
 _EXPORTS = {

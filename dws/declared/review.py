@@ -21,7 +21,7 @@ from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, ClusterStatus, Record
 from dws.routing.review import first_password_hazards
 from dws.sdk import config_calls, password_review, publication
-from dws.sdk.audited import RecordWrite, check_gateways_serve
+from dws.sdk.audited import RecordWrite
 from dws.sdk.calls import ClientCalls
 from dws.sdk.internals import Internals
 from dws.sdk.password_calls import new_hash, password_detail
@@ -175,14 +175,10 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
     async def _domain(self, old: Domain | None, new: Domain) -> list[Hazard]:
         config = self.config
         hazards = await publication.action_removal_hazards(self, config, new)
-        if new.needs_0_8:
-            check_gateways_serve(self._world.status, "a domain's rules, aliases, listings and certificate")
         check_certifiable(config, new, self._world.status)
         for name in {new.host, *new.aliases}.difference((old.host, *old.aliases) if old else ()):
             config_calls.check_unreserved(name, self._world.status)
         if old is None or old.target != new.target:
-            if new.prefix:
-                await config_calls.check_root_proxy(self, config, new.host)
             copies, hazards = await password_review.follow_domain(self, config, new)
             # The file's own passwords for a folder replace those that would follow the domain there.
             copies = [it for it in copies if it.prefix not in self._protected]
@@ -206,7 +202,6 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         proxy = await self._checked(await self._with_request_headers(change.new, values))
         if change.old or not (domain := domain_for(self.config, proxy)).prefix or proxy.path:
             return proxy, []
-        check_gateways_serve(self._world.status, "a site in front of a proxy")
         return proxy, await publication.root_proxy_hazards(self, self.config, domain)
 
     async def _key(self, change: Change) -> tuple[AccessKey, list[Hazard]]:
@@ -227,8 +222,6 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         record, config = change.new, self.config
         if change.secret:
             record = passwords.with_hash(record, await self._runner.offload(new_hash, change.secret))
-        if not record.salt:
-            check_gateways_serve(self._world.status, "a bcrypt hash")
         prefix, hazards = record.prefix, []
         if passwords.is_folder_prefix(prefix) and (prefix, record.previews) not in config.passwords:
             meant = await password_review.meant_prefix(self, config, prefix)

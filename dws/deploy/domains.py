@@ -19,7 +19,6 @@ from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls
 from dws.sdk.certificate_calls import read_preview_budget
 from dws.sdk.client import Client, calls_of
-from dws.sdk.config_calls import check_root_proxy
 from dws.sdk.password_review import follow_domain, with_passwords
 from dws.sdk.publication import domain_hazards
 from dws.sdk.transport.thread_runner import complete
@@ -50,7 +49,6 @@ async def review_domains(
     """
     config, hazards = await client.internal.config(), []
     for domain in domains:
-        await check_root_proxy(client, config, domain.host)
         passwords, lost = await follow_domain(client, config, domain, release=release)
         hazards += lost
         # The next domain finds this one, and the passwords that it has brought along.

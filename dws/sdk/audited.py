@@ -9,24 +9,25 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import DwsError, Full, Refused, TooFewServers
-from dws.primitives.versions import old_peer_refusal
-from dws.protocol.messages import ABSENT, ANY, ClusterStatus, Record
+from dws.protocol.messages import ABSENT, ANY, Record
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry, with_records
-from dws.tenancy.passwords import password_prefix
 from dws.tenancy.records import Domain, Setting, extra_of, page_of, setting_of
-from dws.tenancy.records.domains import DOMAIN_KIND, DROPS_RULES, GuardMark, RulePart, split_domain
+from dws.tenancy.records.domains import DOMAIN_KIND, RulePart, split_domain
 from dws.tenancy.records.marks import Mark, mark_in, with_mark
 from dws.tenancy.records.registry import check_readable, removal_time
 from dws.tenancy.rewriting import rewritten
+
+#: A balancer of 0.8.0 refuses the removal of a domain's rules without this metadata.
+_FOR_OLD_BALANCERS: Final = {"drops-rules": "true"}
 
 
 def local_user() -> str:
@@ -97,9 +98,6 @@ async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], *ent
     """Store records and their audit entries atomically. Raises BadRequest, Conflict or Refused."""
     stored = await _replaced_pages(client, writes)
     writes = [each for it in writes for each in _with_rule_parts(it, stored.get(it.page))]
-    written = (DOMAIN_KIND.document_in(it.page, it.extra) for it in writes)
-    if any(it.needs_0_8 and it != DOMAIN_KIND.read(stored.get(page_of(it))) for it in written if it):
-        check_gateways_serve(await client.status(), "a domain's rules, aliases, listings and certificate")
     extras = {it.page: _extra_for(it, stored.get(it.page)) for it in writes}
     conditions = {it.page: it.version for it in writes}
     pages = {it.page: it.content for it in writes}
@@ -114,7 +112,7 @@ async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], *ent
 
 
 def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWrite]:
-    """Return the writes of a record. Those of a domain also store or remove its rule parts and its mark."""
+    """Return the writes of a record. Those of a domain also store or remove its rule parts."""
     if not isinstance(new := write.record, Domain):
         return [write]
     if new.removed_at:
@@ -123,21 +121,8 @@ def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWr
     if old and old.rule_parts and not new.rule_parts:
         unused = range(len(parts), old.rule_parts[0])
         parts += (RulePart(new.host, it, removed_at=time.time()) for it in unused)
-    extra = extra_of(head) | ({DROPS_RULES: "true"} if old and old.needs_0_8 and not new.needs_0_8 else {})
-    others: list[Setting] = [*parts]
-    if new.is_guarded:
-        others.append(GuardMark(new.host, password_prefix(new, "")))
-    elif old and old.is_guarded:
-        others.append(GuardMark(new.host, removed_at=time.time()))
-    return [write._replace(record=head, extra=extra), *(RecordWrite.of(it, ANY) for it in others)]
-
-
-def check_gateways_serve(status: ClusterStatus, feature: str) -> None:
-    """Raise Refused if a gateway, even one that is down, is too old for a feature of this release."""
-    versions = {it.name: it.dws_version for it in status.servers if it.http_endpoint}
-    for name, version in (versions | {it.name: it.dws_version for it in status.front_ends}).items():
-        if refusal := old_peer_refusal(f"the node {name}", version, feature=feature):
-            raise refusal
+    extra = extra_of(head) | _FOR_OLD_BALANCERS
+    return [write._replace(record=head, extra=extra), *(RecordWrite.of(it, ANY) for it in parts)]
 
 
 async def write_status(client: ClientCalls, write: RecordWrite, timeout_s: float) -> int:

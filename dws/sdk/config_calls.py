@@ -24,7 +24,7 @@ from dws.protocol.messages import ABSENT, ANY, ClusterStatus, SpaceUse, Versions
 from dws.protocol.names import AUDIT_PREFIX, FILES, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.routing.review import rule_hazards
 from dws.routing.validation import checked_domain
-from dws.sdk.audited import RecordWrite, author_of, check_gateways_serve, write_records
+from dws.sdk.audited import RecordWrite, author_of, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
@@ -505,7 +505,6 @@ class ConfigCalls(ClientCalls):
     ) -> None:
         """Store a new or moved domain, in one write with all that it needs to keep its guards."""
         config = await self.internal.config()
-        await check_root_proxy(self, config, domain.host)
         passwords, hazards = await follow_domain(self, config, domain)
         if not is_reviewed:
             after = with_passwords(config, passwords).changed(domains=config.domains | {domain.host: domain})
@@ -702,12 +701,6 @@ async def move_hazards(client: ClientCalls, config: ClusterConfig, old: Domain, 
 def _version_in(config: ClusterConfig, host: str) -> int:
     """Return the version of a domain's page."""
     return config.decoded.get(records.DOMAINS + host, (ABSENT,))[0]
-
-
-async def check_root_proxy(client: ClientCalls, config: ClusterConfig, host: str) -> None:
-    """Raise Refused if a domain cannot get a folder yet, because it has a proxy at its root."""
-    if any(not it.path for it in config.proxies.get(host, ())):
-        check_gateways_serve(await client.status(), "a site in front of a proxy")
 
 
 def check_same_certificate(existing: Domain, given: str) -> None:

@@ -11,7 +11,7 @@ from dws.hazards import Consent, exposure, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.routing.review import first_password_hazards
-from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
+from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.sdk.password_review import doubling_hazards, meant_prefix, new_password_hazards, password_time
 from dws.sdk.publication import password_removal_hazards
@@ -50,8 +50,8 @@ class PasswordCalls(ClientCalls):
             hashed = await self._runner.offload(new_hash, password)
         elif password:
             raise BadRequest("give either a password or its hash, but not both")
-        elif not (hashed := passwords.checked_hash(password_hash, user)).startswith("$scrypt$"):
-            check_gateways_serve(await self.status(), "a bcrypt hash")
+        else:
+            hashed = passwords.checked_hash(password_hash, user)
         config, is_address = await self.internal.config(), bool(host_and_path(prefix)[0])
         prefix = resolved_prefix(config, prefix)
         if previews and not passwords.is_folder_prefix(prefix):

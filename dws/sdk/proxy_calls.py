@@ -12,7 +12,7 @@ from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
 from dws.routing.validation import checked_domain
-from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
+from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.config_calls import check_same_certificate, check_unreserved
 from dws.sdk.password_review import follow_domain
 from dws.sdk.publication import proxy_removal_hazards, root_proxy_hazards
@@ -132,7 +132,6 @@ class ProxyCalls(SiteCalls):
         # Even an unchanged domain is written, so that its concurrent removal is a conflict.
         records: list[Setting] = [domain]
         if domain.prefix and not proxy.path:
-            check_gateways_serve(await self.status(), "a site in front of a proxy")
             require_accepted(await root_proxy_hazards(self, config, domain), consent)
         if domain.host not in config.domains:
             check_unreserved(domain.host, status := await self.status())
@@ -239,8 +238,6 @@ class ProxyCalls(SiteCalls):
     async def _checked(self, proxy: Proxy) -> Proxy:
         """Return a proxy with normalized options. Raises Refused if a gateway would ignore one of them."""
         proxy = proxies.checked_proxy(proxy)
-        if proxy.health_body:
-            check_gateways_serve(await self.status(), "a health check of the response body")
         return proxy
 
     async def _error_page(self, proxy: Proxy) -> bytes:

@@ -47,7 +47,6 @@ from dws.tenancy.records import (
     password_in,
     setting_of,
 )
-from dws.tenancy.records.domains import DOMAIN_KIND, DROPS_RULES
 from dws.tenancy.records.registry import record_kind
 from dws.tenancy.rewriting import skips_rule
 
@@ -65,9 +64,8 @@ def config_refusal(request: Reserve, catalog: Catalog) -> Error | None:
     if error := _damage_error(request, records, catalog):
         return error
     peer, reason = "this client or its gateway", ErrorReason.OLD_CLIENT
-    feature = "a domain with rules or aliases" if any(_drops_rules(it, catalog) for it in records) else ""
-    is_old = feature or any(_may_drop_fields(page, catalog) for page in records)
-    if is_old and (refusal := old_peer_refusal(peer, "", reason, feature=feature)):
+    is_old = any(_may_drop_fields(page, catalog) for page in records)
+    if is_old and (refusal := old_peer_refusal(peer, "", reason)):
         return Error.of(refusal)
     return _limit_error(records, catalog)
 
@@ -123,15 +121,6 @@ def _may_drop_fields(page: PutPage, catalog: Catalog) -> bool:
     if stored is None or page.condition not in (ANY, stored.version):
         return False
     return page.packed_extra != stored.packed_extra and skips_rule(page.name, _extra_in(page))
-
-
-def _drops_rules(page: PutPage, catalog: Catalog) -> bool:
-    """Return True if a client of 0.7.0 moves or removes a domain, and so loses what it cannot read."""
-    stored = catalog.tenants.config.domains.get(page.name)
-    if not (stored and stored.needs_0_8 and page.condition in (ANY, catalog.pages[page.name].version)):
-        return False
-    written = DOMAIN_KIND.document_in(page.name, extra := _extra_in(page))
-    return not (DROPS_RULES in extra or (written and written.needs_0_8))
 
 
 def _is_harmless_copy(page: PutPage, catalog: Catalog) -> bool:

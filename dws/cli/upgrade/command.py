@@ -133,8 +133,8 @@ def _settings() -> Settings:
 @click.command(
     epilog="""\b
 Examples:
-  dws upgrade ./dws_cluster-0.8.0-py3-none-any.whl
-  dws upgrade https://git.example.org/team/dws.git@v0.8.0
+  dws upgrade ./dws_cluster-0.9.0-py3-none-any.whl
+  dws upgrade https://git.example.org/team/dws.git@v0.9.0
 """,
 )
 @click.argument("source", metavar="WHEEL_OR_GIT_URL")

@@ -29,8 +29,6 @@ ACME, INTERNAL, OFF = CERTIFICATE_SOURCES = ("acme", "internal", "off")
 AUTO: Final = "auto"
 ALIASES_MAX: Final = 32
 RULES_MAX_BYTES: Final = 64 * KIB
-#: The metadata entry by which a writer shows that it removes a domain's rules or aliases on purpose.
-DROPS_RULES: Final = "drops-rules"
 #: What one page holds. The rest of its metadata is needed for Base64 or for quoting, and for other entries.
 _PAGE_BYTES: Final = 2_560
 
@@ -146,11 +144,6 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     certificate: str = ""
 
     @property
-    def needs_0_8(self) -> bool:
-        """True if the domain has settings that a node or a client of 0.7.0 would ignore or drop."""
-        return bool(self.rules or self.aliases or self.listings or self.certificate)
-
-    @property
     def is_guarded(self) -> bool:
         return any(it.restricts or it.respond >= 400 for it in self.rules)
 
@@ -173,9 +166,9 @@ class RulePart(Struct, frozen=True, omit_defaults=True):
 
 
 class GuardMark(Struct, frozen=True, omit_defaults=True):
-    """Closes a guarded domain's `prefix` at a gateway of 0.7.0, which would ignore the rules.
+    """A record that 0.8.0 stored beside each guarded domain. It has no effect.
 
-    Such a gateway may join after the rules were stored. It cannot read this kind, so it withholds the prefix.
+    It must stay readable, because a node withholds the prefix of a required record that it cannot read.
     """
 
     host: str
