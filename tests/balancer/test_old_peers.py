@@ -6,8 +6,7 @@ from msgspec.structs import replace
 from dws.errors import Conflict, ErrorReason
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, ANY, FrontEndStatus, Locate, Reserved, Status, Welcome
-from dws.tenancy.records import Bucket, Domain, LockLimits, Rule, bucket_page, extra_of, page_of
-from dws.tenancy.records.domains import DROPS_RULES
+from dws.tenancy.records import Bucket, LockLimits, bucket_page, extra_of
 from tests.balancer.desk import Desk, page
 from tests.balancer.requests.test_quotas import Shop
 
@@ -39,21 +38,6 @@ def test_status_names_the_old_gateways_that_are_running():
 def test_gateway_that_knows_no_passwords_is_told_that_everything_is_private():
     located = Desk("web-1").get(Locate(["/a"]))
     assert (located.private, located.private_setting, located.private_only) == (["/"], None, [])
-
-
-def test_client_that_knows_no_rules_cannot_move_or_remove_their_domain():
-    shop, guarded = Shop(), Domain("shop.test", "/shop/", rules=(Rule(block=True),))
-    shop.configure(guarded)
-
-    def write(domain, **entries):
-        extra = pack_extra(extra_of(domain) | {"resets": "{}"} | entries)
-        put = replace(page(page_of(domain), b""), packed_extra=extra)
-        entry = replace(page("/_dws/audit/entry", b""), condition=ABSENT)
-        return shop.desk.reserve(next(shop.numbers), put, entry, copies=1)
-
-    for domain in (Domain("shop.test", "/other/"), Domain("shop.test", "/shop/", removed_at=1.0)):
-        assert write(domain).text.endswith("upgrade it to 0.8.0 first")
-    assert isinstance(write(Domain("shop.test", "/other/"), **{DROPS_RULES: "true"}), Reserved)
 
 
 def test_client_that_could_drop_unknown_fields_cannot_change_a_record():

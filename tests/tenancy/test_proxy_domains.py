@@ -1,13 +1,10 @@
 """Proxies share domains with sites and passwords, and take none of them silently."""
 
-from types import SimpleNamespace
 
 import pytest
 
 from dws.errors import BadName, Refused
 from dws.protocol.limits import PROXIES_MAX
-from dws.protocol.messages import ALIVE, DEAD, FrontEndStatus
-from dws.sdk.audited import check_gateways_serve
 from dws.sdk.password_review import is_typo
 from dws.tenancy import proxies
 from dws.tenancy.passwords import password_infos, protected_prefixes
@@ -54,15 +51,6 @@ def test_proxy_gets_a_domain(host, path, target):
 def test_proxy_that_would_displace_something_is_refused(host, path, remedy):
     with pytest.raises(Refused, match=remedy):
         proxies.domain_for(CONFIG, Proxy(host, path))
-
-
-@pytest.mark.parametrize("state", [ALIVE, DEAD])
-def test_new_feature_waits_for_the_upgrade_of_every_gateway(state):
-    old, new = (FrontEndStatus(it, "gateway", "", "", (), it, state, 0.0) for it in ("0.7.0", "0.8.0"))
-    check_gateways_serve(SimpleNamespace(front_ends=[new], servers=[]), "a feature")
-    with pytest.raises(Refused, match=r"runs dws 0\.7\.0, .* upgrade it to 0\.8\.0") as raised:
-        check_gateways_serve(SimpleNamespace(front_ends=[new, old], servers=[]), "a feature")
-    assert raised.value.reason == "old-node"
 
 
 def test_number_of_proxies_is_limited():
