@@ -18,7 +18,7 @@ def old_peer_refusal(
 
     Pass "" for an old peer of unknown version.
     """
-    major, minor = (0, 8) if feature else (0, 7)
+    major, minor = (0, 9) if feature else (0, 8)
     if is_at_least(dws_version, (major, minor)):
         return None
     release = f"dws {dws_version:.40}" if dws_version else "an old release of dws"

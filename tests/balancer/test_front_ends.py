@@ -11,7 +11,7 @@ from dws.protocol.messages import FrontEndBeat
 
 
 def beat(url: str = "a", **fields: Any) -> FrontEndBeat:
-    return replace(FrontEndBeat("gateway", "gateway", "host-1", url, {"gateway": url}, "0.7.0"), **fields)
+    return replace(FrontEndBeat("gateway", "gateway", "host-1", url, {"gateway": url}, "0.8.0"), **fields)
 
 
 def registry_of(*beats: tuple[float, FrontEndBeat]) -> FrontEndRegistry:

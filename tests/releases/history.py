@@ -7,7 +7,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-PREVIOUS, PREVIOUS_VERSION = "370cff3a", "0.7.0"
+PREVIOUS, PREVIOUS_VERSION = "8aa31268", "0.8.0"
 
 
 def extract(commit: str, directory: Path) -> None:

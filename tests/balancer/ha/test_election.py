@@ -596,14 +596,14 @@ def test_balancer_that_is_killed_while_it_creates_the_log_resumes(has_run_alone_
 
 def report_old_version(peer: Peer) -> None:
     status = peer.machine._own_status
-    peer.machine._own_status = lambda: replace(status(), dws_version="0.6.0")
+    peer.machine._own_status = lambda: replace(status(), dws_version="0.7.0")
 
 
 def test_balancer_does_not_follow_a_leader_that_is_too_old() -> None:
     lab = Lab("a", "b")
     report_old_version(lab["a"])
     lab.led_by("a").run(3.0)
-    assert lab["b"].left.error and lab["b"].left.text.startswith("the balancer a runs dws 0.6.0")
+    assert lab["b"].left.error and lab["b"].left.text.startswith("the balancer a runs dws 0.7.0")
 
 
 def test_leader_reports_a_follower_that_is_too_old_once() -> None:
@@ -611,7 +611,7 @@ def test_leader_reports_a_follower_that_is_too_old_once() -> None:
     report_old_version(lab["b"])
     lab.led_by("a").run(5.0)
     assert lab["a"].leads and [it.split(",")[0] for it in lab["a"].errors] == [
-        "the balancer b runs dws 0.6.0"
+        "the balancer b runs dws 0.7.0"
     ]
 
 
