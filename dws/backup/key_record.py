@@ -94,7 +94,7 @@ def _signature(key: WriteKey, fingerprint: str, keys: ClusterKeys) -> bytes:
 
 def _store(client: Client, record: _KeyRecord, action: str, version: int, stored: bytes = b"") -> None:
     pages, entry = (
-        {BACKUP_KEY_PAGE: rewritten_json(stored, record)},
+        {BACKUP_KEY_PAGE: rewritten_json("the backup key", stored, record)},
         AuditEntry(time.time(), "", action, record.key.id),
     )
     client.internal.run(put_audited, pages, entry, conditions={BACKUP_KEY_PAGE: version})

@@ -49,7 +49,6 @@ from dws.runtime.spill import SpilledList, difference
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
 from dws.sdk.root_defaults import ROOT_AUTHOR
-from dws.tenancy import rewriting
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
@@ -70,6 +69,7 @@ from dws.tenancy.records import (
     SitePassword,
     bucket_named_by,
     bucket_page,
+    extra_of,
     page_of,
     protects_pages,
     setting_of,
@@ -83,6 +83,7 @@ from dws.tenancy.records.registry import (
     required_prefixes,
     unstored_page,
 )
+from dws.tenancy.rewriting import rewritten
 from dws.tenancy.state_rules import lock_refusal
 from dws.tenancy.validation import is_bucket
 
@@ -351,9 +352,9 @@ class ConfigRestore:
         return self._store_config(writes)
 
     def _bucket_write(self, bucket: Bucket, version: int) -> RecordWrite:
-        """Return the write of a restored bucket, which takes its unknown fields from the backup."""
+        """Return the write of a restored bucket, with its saved mark. Raises Refused if it is too new."""
         saved = self._entries.get(page_of(bucket))
-        extra = rewriting.restored(saved.extra if saved else {}, bucket)
+        extra = rewritten(page_of(bucket), saved.extra if saved else {}, extra_of(bucket), bucket)
         return RecordWrite(page_of(bucket), None, extra, version)
 
     def _replaceable_buckets(self, live: ClusterConfig) -> Iterator[Bucket]:

@@ -114,8 +114,8 @@ class RosterStore:
         return roster
 
     def _write(self, roster: Roster) -> bool:
-        """Store the roster with the fields of newer hosts. Return False if another writer was first."""
-        body = rewritten_json(self._stored_json, roster)
+        """Store the roster, or return False if another writer was first. Raises Refused if it is newer."""
+        body = rewritten_json("the list of hosts", self._stored_json, roster)
         pages = {ROSTER_PAGE: _signature(body, self.keys) + b"\n" + body}
         try:
             self.client.put(pages, conditions={ROSTER_PAGE: self._version}, timeout_s=_WRITE_TIMEOUT_S)

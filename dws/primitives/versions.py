@@ -2,13 +2,23 @@
 
 import re
 
+from dws import __version__
 from dws.errors import ErrorReason, Refused
 
 
+def _release_of(dws_version: str) -> tuple[int, int]:
+    found = re.match(r"(\d{1,9})\.(\d{1,9})", dws_version)
+    return (int(found[1]), int(found[2])) if found else (0, 0)
+
+
 def is_at_least(dws_version: str, wanted: tuple[int, int]) -> bool:
-    """Return True if a version such as "0.7.1" is `wanted` or later. An empty version is not."""
-    found = re.match(r"(\d+)\.(\d+)", dws_version)
-    return found is not None and (int(found[1]), int(found[2])) >= wanted
+    """Return True if a version such as "0.8.1" is `wanted` or later. An empty version is not."""
+    return _release_of(dws_version) >= wanted
+
+
+def is_later_release(dws_version: str) -> bool:
+    """Return True if a version is later than this one, not counting the third number."""
+    return _release_of(dws_version) > _release_of(__version__)
 
 
 def old_peer_refusal(

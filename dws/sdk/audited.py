@@ -1,6 +1,6 @@
 """Writes that are recorded in the audit log, and the one writer of configuration records.
 
-That writer keeps the fields that a newer version has stored; see `dws.tenancy.rewriting`.
+That writer refuses to drop the fields that a later release has stored; see `dws.tenancy.rewriting`.
 """
 
 import getpass
@@ -9,7 +9,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,10 +24,7 @@ from dws.tenancy.records import Domain, Setting, extra_of, page_of, setting_of
 from dws.tenancy.records.domains import DOMAIN_KIND, RulePart, split_domain
 from dws.tenancy.records.marks import Mark, mark_in, with_mark
 from dws.tenancy.records.registry import check_readable, removal_time
-from dws.tenancy.rewriting import rewritten
-
-#: A balancer of 0.8.0 refuses the removal of a domain's rules without this metadata.
-_FOR_OLD_BALANCERS: Final = {"drops-rules": "true"}
+from dws.tenancy.rewriting import DROPS_RULES, rewritten
 
 
 def local_user() -> str:
@@ -121,7 +118,7 @@ def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWr
     if old and old.rule_parts and not new.rule_parts:
         unused = range(len(parts), old.rule_parts[0])
         parts += (RulePart(new.host, it, removed_at=time.time()) for it in unused)
-    extra = extra_of(head) | _FOR_OLD_BALANCERS
+    extra = extra_of(head) | DROPS_RULES
     return [write._replace(record=head, extra=extra), *(RecordWrite.of(it, ANY) for it in parts)]
 
 

@@ -1,16 +1,12 @@
 """The balancer refuses the peers that it recognizes as too old, and names them."""
 
 import pytest
-from msgspec.structs import replace
 
 from dws import __version__
-from dws.errors import Conflict, ErrorReason
+from dws.errors import ErrorReason
 from dws.primitives.versions import old_peer_refusal
-from dws.protocol.extras import pack_extra
-from dws.protocol.messages import ABSENT, ANY, FrontEndStatus, Locate, Reserved, Status, Welcome
-from dws.tenancy.records import Bucket, LockLimits, bucket_page, extra_of
-from tests.balancer.desk import Desk, page
-from tests.balancer.requests.test_quotas import Shop
+from dws.protocol.messages import FrontEndStatus, Locate, Status, Welcome
+from tests.balancer.desk import Desk
 
 REMEDY = "which this release cannot work with; upgrade it to 0.8.0 first"
 
@@ -46,18 +42,3 @@ def test_new_feature_needs_a_peer_of_this_release():
 def test_gateway_that_knows_no_passwords_is_told_that_everything_is_private():
     located = Desk("web-1").get(Locate(["/a"]))
     assert (located.private, located.private_setting, located.private_only) == (["/"], None, [])
-
-
-def test_client_that_could_drop_unknown_fields_cannot_change_a_record():
-    shop = Shop()
-    shop.configure(Bucket("shop", lock_limits=LockLimits(retention_max_s=60)))
-
-    def write(extra, condition=ANY):
-        put = replace(page(bucket_page("shop"), b""), packed_extra=pack_extra(extra), condition=condition)
-        entry = replace(page("/_dws/audit/entry", b""), condition=ABSENT)
-        return shop.desk.reserve(next(shop.numbers), put, entry, copies=1)
-
-    extra = extra_of(Bucket("shop", quota_bytes=5))
-    assert write(extra).reason == ErrorReason.OLD_CLIENT and write(extra).text.endswith(REMEDY)
-    assert write(extra, ABSENT).code == Conflict.code
-    assert isinstance(write(extra | {"resets": "{}"}), Reserved)

@@ -1,6 +1,5 @@
 """Which accounts of an IAM export become access keys, and what later imports do to those keys."""
 
-import json
 import re
 import shlex
 import time
@@ -223,10 +222,10 @@ def test_import_encrypts_a_key_from_another_cluster_again(importer, shared_clust
     assert importer.may_write(bucket)
 
 
-def test_older_gateway_finds_no_usable_grant_in_a_restricted_key(tmp_path):
+def test_restricted_key_that_0_8_0_stored_has_its_grants(tmp_path):
     key = planned(tmp_path).key
-    assert not json.loads(extra_of(key)[DOCUMENT])["objects"][0].startswith("/")
-    assert key_in(KEYS + key.name, extra_of(key)) == key
+    stored = extra_of(key)[DOCUMENT].replace('"objects":["/', '"objects":["\\t/')
+    assert stored != extra_of(key)[DOCUMENT] and key_in(KEYS + key.name, {DOCUMENT: stored}) == key
 
 
 @pytest.mark.slow

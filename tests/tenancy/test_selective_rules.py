@@ -1,8 +1,8 @@
 """What lifecycle rules with filters cover, and how they are validated and stored."""
 
-import json
 from typing import Any
 
+import msgspec
 import pytest
 
 from dws.balancer.history.rebuilding import disables_rules, rebuilt_record
@@ -69,13 +69,11 @@ def test_invalid_rule_is_refused(fields: dict[str, Any], cause: str) -> None:
         bucket_with(LifecycleRule(expire_s=1, **fields))
 
 
-def test_document_that_older_versions_read_has_no_selective_rule() -> None:
-    extra = extra_of(bucket_with(*RULES))
-    plain, placeholder = json.loads(extra["config"])["lifecycle"]
-    assert plain == {"expire_s": 9}
-    assert not LifecycleRule(**placeholder).expires_anything
-    assert bucket_in("b", extra).lifecycle == RULES
-    assert bucket_in("b", {"config": extra["config"]}).lifecycle == (RULES[1],)
+def test_selective_rules_that_0_8_0_stored_apart_keep_their_places() -> None:
+    placeholder = LifecycleRule("more rules need dws 0.5.0", is_enabled=False, abort_s=7 * 86_400)
+    selective = msgspec.json.encode({at: it for at, it in enumerate(RULES) if it.is_selective}).decode()
+    extra = extra_of(Bucket("b", lifecycle=(RULES[1], placeholder))) | {"selective": selective}
+    assert bucket_in("b", extra).lifecycle == bucket_in("b", extra_of(bucket_with(*RULES))).lifecycle == RULES
     assert bucket_in("b", extra | {"selective": "damaged"}).lifecycle == ()
 
 

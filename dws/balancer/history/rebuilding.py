@@ -5,8 +5,9 @@ version that a bucket with history still has, as if it had been replaced at the 
 bucket's default retention starts again for all versions, in governance mode so that an admin can correct it.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
+import msgspec
 from msgspec.structs import replace
 
 from dws.catalog.tenants import Settings
@@ -14,9 +15,8 @@ from dws.protocol.extras import pack_extra
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import GOVERNANCE, ObjectLock, Record, Revision
 from dws.stores.interface import CatalogEntry, StoredRevision
-from dws.tenancy import rewriting
 from dws.tenancy.history import HistoryPolicy
-from dws.tenancy.records import bucket_in, bucket_named_by
+from dws.tenancy.records import DOCUMENT, SELECTIVE, LifecycleRule, bucket_in, bucket_named_by
 
 
 def rebuilt_record(record: Record, wall: float) -> Record:
@@ -31,7 +31,17 @@ def rebuilt_record(record: Record, wall: float) -> Record:
     rebuilt = replace(bucket.after_rebuild(), history_since=wall if bucket.history_since else 0.0)
     if rebuilt == bucket:
         return record
-    return replace(record, packed_extra=pack_extra(rewriting.rebuilt(record.extra, rebuilt)))
+    return replace(record, packed_extra=pack_extra(_adjusted(record.extra, rebuilt.history_since)))
+
+
+def _adjusted(extra: Mapping[str, str], history_since: float) -> dict[str, str]:
+    """Edit the JSON of a bucket in place, because a rebuild can neither drop nor refuse unknown fields."""
+    documents = {it: msgspec.json.decode(extra[it]) for it in (DOCUMENT, SELECTIVE) if it in extra}
+    documents[DOCUMENT]["history_since"] = history_since
+    for rule in (*documents[DOCUMENT].get("lifecycle", ()), *documents.get(SELECTIVE, {}).values()):
+        if msgspec.convert(rule, LifecycleRule).is_misled_by_rebuild:
+            rule["is_enabled"] = False
+    return {**extra, **{entry: msgspec.json.encode(it).decode() for entry, it in documents.items()}}
 
 
 def disables_rules(record: Record) -> bool:

@@ -18,8 +18,7 @@ from typing import Final
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.members.membership import Members
 from dws.catalog.catalog import Catalog
-from dws.errors import ErrorReason, OverBound, Refused
-from dws.primitives.versions import old_peer_refusal
+from dws.errors import OverBound, Refused
 from dws.protocol.effects import Effects, Log
 from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.limits import (
@@ -48,7 +47,6 @@ from dws.tenancy.records import (
     setting_of,
 )
 from dws.tenancy.records.registry import record_kind
-from dws.tenancy.rewriting import skips_rule
 
 _REVIEW_S: Final = 60.0
 #: The most pages that go with one record, including the record itself.
@@ -61,13 +59,7 @@ def config_refusal(request: Reserve, catalog: Catalog) -> Error | None:
     if not pages:
         return None
     records = [page for page in pages if kind_of(page.name) is Kind.CONFIG]
-    if error := _damage_error(request, records, catalog):
-        return error
-    peer, reason = "this client or its gateway", ErrorReason.OLD_CLIENT
-    is_old = any(_may_drop_fields(page, catalog) for page in records)
-    if is_old and (refusal := old_peer_refusal(peer, "", reason)):
-        return Error.of(refusal)
-    return _limit_error(records, catalog)
+    return _damage_error(request, records, catalog) or _limit_error(records, catalog)
 
 
 def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
@@ -112,15 +104,6 @@ def _replaces_entry(page: PutPage, catalog: Catalog) -> bool:
     if page.condition == ABSENT or (stored := catalog.pages.get(page.name)) is None:
         return False
     return bool(stored.holders) or page.expires != stored.expires or not _is_harmless_copy(page, catalog)
-
-
-def _may_drop_fields(page: PutPage, catalog: Catalog) -> bool:
-    """Return True if a page changes a record, and its writer does not keep the fields that it cannot read."""
-    stored = catalog.pages.get(page.name)
-    # With another version, the write fails its condition, or it repeats a request that is committed already.
-    if stored is None or page.condition not in (ANY, stored.version):
-        return False
-    return page.packed_extra != stored.packed_extra and skips_rule(page.name, _extra_in(page))
 
 
 def _is_harmless_copy(page: PutPage, catalog: Catalog) -> bool:

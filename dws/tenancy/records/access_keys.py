@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.protocol.names import KEYS_PREFIX
-from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, declare
+from dws.tenancy.records.kind import Effect, RecordKind, declare
 
 
 class Right(StrEnum):
@@ -76,8 +76,7 @@ class Restriction(Struct, frozen=True):
 KEYS: Final = KEYS_PREFIX
 #: The start of an access key's bearer token. It also lets secret scanners recognize one.
 TOKEN_PREFIX: Final = "dwskey:"
-#: The stored prefixes of a restricted key start with this. A reader that does not know restrictions
-#: finds that the grants match no page.
+#: Releases up to 0.8.0 put this before the stored prefixes of a restricted key.
 _RESTRICTED_MARK: Final = "\t"
 #: The origin of a key that `dws access-key create` took from an IAM export, which does not name its server.
 UNKNOWN_SERVER: Final = "unknown"
@@ -208,13 +207,10 @@ def token_of(key_id: str, secret: str) -> str:
 
 def key_in(page: str, extra: Mapping[str, str]) -> AccessKey | None:
     """Decode the user metadata of a page, or return None if the page does not store an access key."""
-    key = ACCESS_KEY_KIND.document_in(page, extra)
-    return key and _with_mark(key, "")
-
-
-def _with_mark(key: AccessKey, mark: str) -> AccessKey:
+    if (key := ACCESS_KEY_KIND.document_in(page, extra)) is None:
+        return None
     grants = {
-        grant: tuple(mark + it.removeprefix(_RESTRICTED_MARK) for it in prefixes)
+        grant: tuple(it.removeprefix(_RESTRICTED_MARK) for it in prefixes)
         for grant, prefixes in key.grants.items()
     }
     return replace(key, **grants)
@@ -225,7 +221,6 @@ ACCESS_KEY_KIND: Final[RecordKind[AccessKey]] = declare(
         prefix=KEYS,
         record_type=AccessKey,
         page=lambda it: KEYS + it.name,
-        to_documents=lambda it: {DOCUMENT: _with_mark(it, _RESTRICTED_MARK) if it.withheld else it},
         from_page=lambda page: key_in(page.name, page.extra),
         removal_field="revoked_at",
         effect=Effect.NONE,

@@ -18,7 +18,7 @@ from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, Words, declar
 ROOT: Final = "/"
 BUCKETS: Final = f"{CONFIG_PREFIX}buckets/"
 _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
-#: A bucket's selective lifecycle rules by position. The main document has only the other rules.
+#: Where releases up to 0.8.0 stored a bucket's selective lifecycle rules, by position.
 SELECTIVE: Final = "selective"
 #: The stored `history_s` of a bucket that never deletes old versions.
 FOREVER: Final = -1
@@ -132,6 +132,14 @@ class LifecycleRule(Struct, frozen=True, omit_defaults=True):
         return self.has_filter or bool(self.keep_noncurrent)
 
     @property
+    def is_misled_by_rebuild(self) -> bool:
+        """True if the rule depends on tags or on the number of versions.
+
+        A rebuild brings back removed tags, and deleted versions, which would count as the newest ones.
+        """
+        return bool(self.tags or self.keep_noncurrent)
+
+    @property
     def expires_noncurrent(self) -> bool:
         return bool(self.noncurrent_s or self.keep_noncurrent)
 
@@ -141,7 +149,7 @@ class LifecycleRule(Struct, frozen=True, omit_defaults=True):
         return bool(self.expire_s or self.expire_at or self.expires_noncurrent or self.expire_markers)
 
 
-#: The harmless rule that stands for the selective ones in the stored main document.
+#: The harmless rule that stood for the SELECTIVE ones in the main document.
 _PLACEHOLDER_RULE: Final = LifecycleRule("more rules need dws 0.5.0", is_enabled=False, abort_s=7 * 86_400)
 
 
@@ -235,10 +243,6 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     closed_at: float = 0.0
 
     @property
-    def selective_rules(self) -> set[LifecycleRule]:
-        return {rule for rule in self.lifecycle if rule.is_selective}
-
-    @property
     def identity(self) -> Identity:
         return self.lineage.identity if self.lineage else Identity()
 
@@ -276,17 +280,9 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         """True if its own settings make the balancer record when each version becomes current."""
         return bool(self.history_s or self.versioning) or any(rule.is_enabled for rule in self.lifecycle)
 
-    def without_selective_rules(self) -> "Bucket":
-        return replace(self, lifecycle=tuple(rule for rule in self.lifecycle if not rule.is_selective))
-
     def after_rebuild(self) -> "Bucket":
-        """Return these settings with the lifecycle rules disabled that a rebuilt catalog could mislead.
-
-        A rebuild brings back removed tags, and deleted versions, which would count as the newest ones.
-        """
-        rules = (
-            replace(it, is_enabled=False) if it.tags or it.keep_noncurrent else it for it in self.lifecycle
-        )
+        """Return these settings with the lifecycle rules disabled that a rebuilt catalog could mislead."""
+        rules = (replace(it, is_enabled=False) if it.is_misled_by_rebuild else it for it in self.lifecycle)
         return replace(self, lifecycle=tuple(rules))
 
     @property
@@ -371,7 +367,8 @@ def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
     for at, rule in selective.items():
         rules = (*rules[:at], rule, *rules[at:])
     prefixes = tuple(it for it in bucket.public_prefixes if not it.startswith(PATTERN_MARK))
-    patterns = tuple(it[1:] for it in bucket.public_prefixes if it.startswith(PATTERN_MARK))
+    marked = (it[1:] for it in bucket.public_prefixes if it.startswith(PATTERN_MARK))
+    patterns = (*bucket.public_patterns, *marked)
     return replace(bucket, lifecycle=rules, public_prefixes=prefixes, public_patterns=patterns)
 
 
@@ -383,11 +380,9 @@ def stored_bucket(name: str, record: Record) -> Bucket:
 
 
 def _documents(bucket: Bucket) -> dict[str, object]:
-    selective = {at: rule for at, rule in enumerate(bucket.lifecycle) if rule.is_selective}
-    plain = bucket.without_selective_rules().lifecycle + ((_PLACEHOLDER_RULE,) if selective else ())
+    # 0.8.0 reads patterns only from behind their mark.
     prefixes = bucket.public_prefixes + tuple(PATTERN_MARK + it for it in bucket.public_patterns)
-    stored = replace(bucket, lifecycle=plain, public_prefixes=prefixes, public_patterns=())
-    return {DOCUMENT: stored, SELECTIVE: selective}
+    return {DOCUMENT: replace(bucket, public_prefixes=prefixes, public_patterns=())}
 
 
 def _view(bucket: Bucket) -> dict[str, object]:

@@ -1,7 +1,7 @@
 """The mark with which a record of any kind remembers the file of `dws apply` that declared it.
 
 The mark is an entry of the page's metadata beside the record's document, so no record type has a field for
-it, and writers of dws 0.7.0 keep it like any other entry that they do not know.
+it.
 """
 
 from typing import Final
