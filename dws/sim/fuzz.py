@@ -67,7 +67,6 @@ def run(
     seed: int,
     options: Options,
     observer: SimObserver | None = None,
-    narrate: Callable[[str], None] | None = None,
     prepare: Callable[[World], None] | None = None,
 ) -> RunResult:
     """Run the simulation for one seed and return its result.
@@ -76,7 +75,6 @@ def run(
     cluster before it starts.
     """
     world = World(seed, options, Oracle() if observer is None else observer)
-    world.narrate = narrate
     if prepare is not None:
         prepare(world)
     kind, text, rule = OK, "", ""

@@ -36,7 +36,7 @@ from patterns.easy.kinds import Kind
 from patterns.easy.service import AsyncClient, Service
 from patterns.zeromq.portable import read_at, try_lock_path
 
-#: A download resumes at a multiple of this size. It is also the most that a server of 0.7.0 reads at once.
+#: A download resumes at a multiple of this size.
 CHUNK_BYTES: Final = 1 << 20
 CREDIT_BYTES: Final = 8 << 20
 _READ_MIN_BYTES: Final = 32 << 10

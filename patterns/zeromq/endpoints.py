@@ -119,38 +119,20 @@ class Dialer:
                 self._socket.disconnect(target)
 
 
-def connect(socket: "zmq.Socket[bytes]", endpoint: str) -> bool:
+def connect(socket: "zmq.Socket[bytes]", endpoint: str) -> None:
     """Connect `socket` to an endpoint. Raise ZMQError if the endpoint is invalid.
 
     This leaves a host name to libzmq, so prefer a `Dialer` wherever the endpoint can have one.
-
-    Return False if the choice between IPv4 and IPv6 is provisional, because the host is a name that has not
-    resolved yet. A caller that keeps the socket should then call `reconsider` before it sends.
     """
-    needs_ipv6, is_final = _family(endpoint)
-    socket.setsockopt(zmq.IPV6, needs_ipv6)
+    socket.setsockopt(zmq.IPV6, _needs_ipv6(endpoint))
     socket.connect(endpoint)
-    return is_final
 
 
-def reconsider(socket: "zmq.Socket[bytes]", endpoint: str) -> bool:
-    """Reconnect a socket that has one connection, if its host name has turned out to need IPv6. That drops
-    the queued messages. The result is that of `connect`."""
-    needs_ipv6, is_final = _family(endpoint)
-    if needs_ipv6 == socket.getsockopt(zmq.IPV6):
-        return is_final
-    with suppress(zmq.ZMQError):  # the connection no longer exists if libzmq has stopped reconnecting
-        socket.disconnect(endpoint)
-    return connect(socket, endpoint)
-
-
-def _family(endpoint: str) -> tuple[bool, bool]:
-    """Return whether a connection to `endpoint` needs IPv6, and whether that answer is final."""
+def _needs_ipv6(endpoint: str) -> bool:
     host = _host_of(endpoint)
     if not host or is_ip(host):
-        return _is_written_as_ipv6(endpoint), True
-    needs_ipv6 = is_ipv6_only(host)
-    return bool(needs_ipv6), needs_ipv6 is not None
+        return _is_written_as_ipv6(endpoint)
+    return bool(is_ipv6_only(host))
 
 
 def _name_in(endpoint: str) -> str:

@@ -76,16 +76,13 @@ def _arguments(call: bytes) -> tuple[list[Any] | None, dict[str, Any] | None]:
 
 
 def _failed_in(reply: bytes) -> Iterator[FailedJob]:
-    # A queue of 0.7.0 sends no calls.
-    values = [iter(unpack(reply[1:]))] * (6 if reply.startswith(protocol.WITH_CALLS) else 5)
-    for number, job, task, outcome, traceback, *call in zip(*values, strict=True):
+    values = [iter(unpack(reply[1:]))] * 6
+    for number, job, task, outcome, traceback, call in zip(*values, strict=True):
         _, kind, text = unpack(outcome)
-        yield FailedJob(job, task, kind, text, traceback, *_arguments(b"".join(call)), number)
+        yield FailedJob(job, task, kind, text, traceback, *_arguments(call), number)
 
 
 def _waiting_in(reply: bytes) -> Iterator[WaitingJob]:
-    if not reply.startswith(protocol.WITH_CALLS):
-        raise RuntimeError("the queue is too old to list its waiting jobs; upgrade it")
     values = [iter(unpack(reply[1:]))] * 7
     for number, job, task, failures, delay_s, every_s, call in zip(*values, strict=True):
         yield WaitingJob(job, task, failures, delay_s, every_s, *_arguments(call), number)

@@ -9,7 +9,7 @@ from typing import Final
 
 from patterns.easy.backlog import NO_WORKER
 from patterns.easy.jobs import protocol
-from patterns.easy.jobs.protocol import NO, OK, YES, JobOptions
+from patterns.easy.jobs.protocol import NO, OK, JobOptions
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Promise
 from patterns.easy.loops import Loop, earliest
@@ -200,9 +200,6 @@ class ProducerIO:
         if bytes(body) == NO:
             each.unanswered -= 1
             self._offer_later(each)
-        elif each.options.schedule and bytes(body) == YES:
-            text = f"the queue at {self._endpoint} is too old for periodic jobs; upgrade it"
-            self._give_up(each, RuntimeError(text))
         elif bytes(body) == protocol.NOT_FAILED:
             text = "it has not failed, or the queue no longer keeps its arguments"
             self._give_up(each, LookupError(f"cannot requeue the job {each.job.hex()}: {text}"))

@@ -32,9 +32,9 @@ REQUEUE: Final = b"q"
 """A request to run a failed job again. Payload: job id. Reply: OK if the job is now unfinished, NO if the
 queue is full, or NOT_FAILED."""
 FAILURES: Final = b"f"
-"""A request for the newest failed jobs whose number is below a limit. Payload: u64 limit. Reply: OK, and five
-values for each job: number, id, task name, outcome and traceback. A reply without jobs ends the list.
-If WITH_CALLS follows the limit, the reply begins with WITH_CALLS, and the sixth value is the job's call."""
+"""A request for the newest failed jobs whose number is below a limit. Payload: u64 limit, WITH_CALLS.
+Reply: WITH_CALLS, and six values for each job: number, id, task name, outcome, traceback and call. A reply
+without jobs ends the list."""
 WAITING: Final = b"w"
 """Like FAILURES, but for the oldest waiting jobs whose number is above the limit. The values for each job
 are: number, id, task name, failed attempts, remaining delay, `every_s` and call."""
@@ -54,7 +54,7 @@ LENGTH: Final = b"n"
 RESUBMITTING: Final = b"u"
 """A reconnected producer's notice that it will submit jobs that a queue has accepted before. Reply: YES."""
 ASK: Final = b"a"
-"""A worker's request for a job. Payload: u16 worker concurrency, task names, WANTS_TRIES. Reply: job id and
+"""A worker's request for a job. Payload: u16 worker concurrency, task names. Reply: job id and
 call once available, or NO to request again. If the job has its own limit on attempts, WITH_TRIES and the u16
 limit precede the call."""
 TRACEBACK: Final = b"T"
@@ -71,11 +71,10 @@ YES: Final = b"y"
 OK: Final = b"Y"
 NO: Final = b""
 NOT_FAILED: Final = b"-"
+#: Queues and producers of 0.8.0 look for this byte before they send or expect the calls in a list of jobs.
 WITH_CALLS: Final = b"c"
 #: No outcome starts with this byte.
 TRIED: Final = b"t"
-#: A queue of 0.7.0 tells a worker the limit only if the request has this.
-WANTS_TRIES: Final = "tries"
 #: No call begins with this byte.
 WITH_TRIES: Final = b"n"
 

@@ -303,9 +303,8 @@ class _QueueIO:
                 return self._requeue(job, now)
             case protocol.FAILURES | protocol.WAITING:
                 number = int.from_bytes(payload[: protocol.NUMBER_BYTES])
-                has_calls = bytes(payload[protocol.NUMBER_BYTES :]) == protocol.WITH_CALLS
                 jobs = self._failures(number) if kind == protocol.FAILURES else self._queued(number, now)
-                return self._page(jobs, has_calls)
+                return self._page(jobs)
             case protocol.HAS_FILE if self._journal is not None:
                 return OK
             case protocol.LOOK_UP:
@@ -369,14 +368,13 @@ class _QueueIO:
             delay_s = max(0.0, (progress.due_at or now) - now)
             yield number, job, call, [progress.failures, delay_s, schedule.every_s if schedule else None]
 
-    def _page(self, jobs: Iterator[_Listed], has_calls: bool) -> bytes:
-        reply = bytearray(protocol.WITH_CALLS if has_calls else OK)
+    def _page(self, jobs: Iterator[_Listed]) -> bytes:
+        reply = bytearray(protocol.WITH_CALLS)
         for number, job, in_memory, details in islice(jobs, _PAGE_JOBS):
             # Older releases did not keep the calls of failed jobs.
             reply += pack([number, job, method_of(in_memory) if in_memory else "", *details])
-            if has_calls:
-                call = self._call(job, in_memory)
-                reply += pack([call if len(call) <= protocol.LISTED_CALL_MAX_BYTES else b""])
+            call = self._call(job, in_memory)
+            reply += pack([call if len(call) <= protocol.LISTED_CALL_MAX_BYTES else b""])
             if len(reply) >= _PAGE_BYTES:
                 break
         return bytes(reply)

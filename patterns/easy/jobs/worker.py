@@ -105,7 +105,7 @@ class _WorkerIO:
         self._ask(protocol.BEAT + payload, self._on_beat_reply)
         # A program may register further tasks while the worker runs.
         room = CONCURRENCY.pack(min(self._executor.room, 0xFFFF))
-        self._job_request = protocol.ASK + room + pack([self._tasks.names(), protocol.WANTS_TRIES])
+        self._job_request = protocol.ASK + room + pack([self._tasks.names()])
 
     def _leave(self, _now: float) -> str:
         """Advance a graceful shutdown. Disconnecting hands the unfinished jobs back to the queue."""

@@ -131,17 +131,6 @@ def test_client_waits_for_a_name_and_follows_its_service(dns: NameServer, port: 
     assert not resolver.resolve("a.test").followers, "a closed client causes no more lookups"
 
 
-@pytest.mark.parametrize(("answer", "is_ipv6"), [(["::1"], True), (["::1", OLD], False)])
-def test_reconsider_chooses_the_family_once_the_name_resolves(
-    dns: NameServer, context: zmq.Context, port: int, answer: list[str], is_ipv6: bool
-) -> None:
-    with make_socket(context, zmq.PUSH, frame_max_bytes=1000) as push:
-        assert not endpoints.connect(push, f"tcp://localhost:{port}")
-        dns.records["localhost"] = answer
-        until(lambda: endpoints.reconsider(push, f"tcp://localhost:{port}"), "the name resolves")
-        assert push.ipv6 == is_ipv6
-
-
 @pytest.mark.parametrize("endpoint", ["tcp://*:1", "tcp://a b:1", "tcp://a.test:*", "tcp://a.test"])
 def test_invalid_endpoint_is_rejected_at_once(calls: Calls, endpoint: str) -> None:
     with pytest.raises(zmq.ZMQError):
