@@ -8,26 +8,16 @@ from collections.abc import Mapping
 from enum import Enum
 from functools import lru_cache
 from math import inf
-from typing import Final
 
 from msgspec import UNSET
 
 from dws.access.path_patterns import matches_wildcards
 from dws.access.public_access import PublicAccess
-from dws.primitives.printable import shell_word
 from dws.protocol.names import is_below
 from dws.protocol.releases import Release, SiteState
-from dws.protocol.urls import is_reserved
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.history import folder_of
 from dws.tenancy.previews import parse_preview_host
 from dws.tenancy.records import PATTERN_MARK, ROOT, Bucket, Domain
-
-#: What the owner of a cluster from 0.7.0 must do about the folders that have become private.
-CLOSED_REMEDY: Final = (
-    "domains keep working; for a site or an app without one, run `dws domain add` or `dws bucket set NAME"
-    " --public`, and give metrics scrapers a key from `dws access-key create NAME --read /_dws/`"
-)
 
 
 class Visibility(Enum):
@@ -98,17 +88,6 @@ def patterns_in(config: ClusterConfig, folder: str) -> list[str]:
     """Return those of a bucket's `public_patterns` that can open a page in a folder."""
     patterns = config.buckets.get(top_folder(folder), DEFAULTS).public_patterns
     return [it for it in opened_examples(config, folder) if it in patterns]
-
-
-def upgrade_hint(config: ClusterConfig, name: str) -> str:
-    """Return the end of a logged refusal, if the upgrade from 0.7.0 may have made the name private."""
-    folder = folder_of(name)
-    has_own = folder != ROOT and config.buckets.get(folder, DEFAULTS).public is not None
-    if has_own or is_closed(config, name) or not config.buckets.get(ROOT, DEFAULTS).closed_at:
-        return ""
-    if is_reserved(name):
-        return "; since 0.8.0, a scraper needs a key from `dws access-key create NAME --read /_dws/`"
-    return f"; since 0.8.0, a site needs a domain or `dws bucket set {shell_word(folder)} --public`"
 
 
 def is_listable(config: ClusterConfig, name: str) -> bool:

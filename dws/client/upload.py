@@ -18,16 +18,14 @@ from dws.errors import (
     NeverStored,
     NotAllowed,
     NotHeld,
-    Refused,
     Stale,
     TooFewServers,
     TryAgain,
     Unreachable,
     space_remedy,
 )
-from dws.primitives.versions import old_peer_refusal
 from dws.protocol import messages
-from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, DIRECT_MAX_BYTES, KIB, LEVEL
+from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, DIRECT_MAX_BYTES, KIB
 from dws.protocol.messages import CommitPage, Error, Reserved, ServerRef
 from patterns.line import Share
 
@@ -353,8 +351,6 @@ class PutBatch(BatchOperation):
                 # A server that was silent may be the only one, and may have come back.
                 self._avoid.clear()
             return self.refused(message, now)
-        if refusal := _old_node_refusal(message):
-            return self.give_up(refusal, now) or self.abort()
         if self._reserved is None and message.absent is not None:
             # Use only the first reply: by a later one, this batch itself may have created the pages.
             self._new = [self._items[index].name for index in message.absent]
@@ -752,12 +748,3 @@ class RevisePages(_CatalogWrite):
 
     def settled(self, outcome: messages.Outcome) -> None:
         self.finish(outcome.version)
-
-
-def _old_node_refusal(reserved: Reserved) -> Refused | None:
-    """Return an error if the balancer or the primary could ignore a part of an upload."""
-    if reserved.level < LEVEL:
-        return old_peer_refusal("the balancer", "")
-    if reserved.primary is not None and reserved.primary.level < LEVEL:
-        return old_peer_refusal(f"the web server {reserved.primary.name}", "")
-    return None

@@ -48,7 +48,6 @@ from dws.errors import (
     BadRequest,
     Conflict,
     DwsError,
-    ErrorReason,
     Full,
     NeverStored,
     NotFound,
@@ -60,7 +59,7 @@ from dws.errors import (
     TryAgain,
     Unreachable,
 )
-from dws.hazards import ALLOW_PUBLIC, Confirm, Consent, Hazard, Unsafe, confirming
+from dws.hazards import Confirm, Consent, Hazard, confirming
 from dws.primitives.plurals import names_text
 from dws.protocol.limits import ANY_CASE_MAX_FILES, CHUNK_BYTES, KIB
 from dws.protocol.names import check_path
@@ -123,11 +122,8 @@ def activate(link: Link, step: PublishRelease | Show | DryRun, confirm: Confirm 
     change = step.publish if isinstance(step, DryRun) else step
 
     def send(consent: Consent) -> StepResult:
-        sent = replace(change, consent=consent, asks=ALLOW_PUBLIC not in consent.options)
-        result = take(link, replace(step, publish=sent) if isinstance(step, DryRun) else sent)
-        if result.questions:
-            raise Unsafe([Hazard(ErrorReason.EXPOSURE, it, option=ALLOW_PUBLIC) for it in result.questions])
-        return result
+        sent = replace(change, consent=consent)
+        return take(link, replace(step, publish=sent) if isinstance(step, DryRun) else sent)
 
     return confirming(send, change.consent or Consent(), confirm)
 

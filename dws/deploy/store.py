@@ -154,12 +154,10 @@ class _Activating(_Step, frozen=True, kw_only=True):
     """A step that can activate a release. It raises Unsafe unless `consent` covers its hazards.
 
     A deploy's consent names exactly the secrets that the client has found among the new files.
-    A client of 0.7.0 sends no consent, and has not reviewed its files. A gateway of 0.7.0 ignores it, but
-    with `asks` it replies with `questions` instead of making a harmful change.
+    Without a consent, the sender has not reviewed its files, so the store reads and reviews them.
     """
 
     consent: Consent | None = None
-    asks: bool = False
 
 
 class Look(_Step, frozen=True):
@@ -300,9 +298,7 @@ class StepResult(Struct, frozen=True):
     that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
     `lost_front_page` is True if a new release has no index page, although visitors got one until then.
     `warnings` are other messages for the user about a new or activated release.
-    `questions` comes only from a gateway of 0.7.0; see `_Activating`. `reviews` is True in the replies to
-    `Look` and `Show`, which clients of 0.7.0 check. `hosts_behind` has the warnings about hosts that lack a
-    new protection, or a rollback that removes files.
+    `hosts_behind` has the warnings about hosts that lack a new protection, or a rollback that removes files.
     `live_parts` has the active release's file list, as in `parts_beside`, if its deploy has reviewed it.
     `summary` names the first files that differ from the replaced release.
     """
@@ -316,9 +312,7 @@ class StepResult(Struct, frozen=True):
     warnings: list[str] = []
     preview_urls: dict[int, str] = {}
     redirects: list[Domain] = []
-    questions: list[str] = []
     hosts_behind: list[str] = []
-    reviews: bool = False
     protected: list[str] = []
     live_parts: dict[bytes, bytes] = {}
     changes: Changes | None = None
@@ -353,7 +347,7 @@ class ReleaseStore:
         try:
             match step:
                 case Look():
-                    return replace(await self._look(step), reviews=True)
+                    return await self._look(step)
                 case TakeTurn():
                     return StepResult(other=await self._acquire_lock(step))
                 case PublishRelease():
@@ -670,7 +664,7 @@ class ReleaseStore:
             raise passwords_not_kept(self._site, release, str(error)) from error
         warnings, summary = revealed + switch.notices + review.notices(), review.summary
         behind = await self._hosts_behind(review)
-        return StepResult(state, warnings=warnings, reviews=True, summary=summary, hosts_behind=behind)
+        return StepResult(state, warnings=warnings, summary=summary, hosts_behind=behind)
 
     async def _review_switch(
         self, versions: SiteVersions, state: SiteState, release: Release, step: Show

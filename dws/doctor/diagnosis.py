@@ -28,7 +28,6 @@ from dws.doctor.rules.tenancy import (
     proxy_findings,
     refusals_query,
     refused_key_findings,
-    refused_visitor_findings,
 )
 from dws.doctor.site_checks import check_cluster, cluster_sites
 from dws.doctor.surveys import Connection, HostSurvey, survey_backups, survey_bulk_changes, survey_hosts
@@ -37,7 +36,6 @@ from dws.doctor.tenancy_survey import (
     check_releases,
     check_reservations,
     check_tenancy,
-    closed_folders,
     hidden_pages,
     recheck_releases,
 )
@@ -293,9 +291,7 @@ def survey_refusals(session: Connection, status: ClusterStatus) -> Iterable[Find
         return ()
     now, connect = time.time(), partial(session.client, timeout_s=_LOGS_TIMEOUT_S, on_silence=None)
     page = read_logs(LogRequest(refusals_query(now)), session.keys, session.host_of_keys, connect)
-    with connect() as client:
-        closed = closed_folders(client, client.internal.config()) if page.entries else []
-    return [*refused_key_findings(page.entries, now), *refused_visitor_findings(page.entries, closed)]
+    return refused_key_findings(page.entries, now)
 
 
 def survey_proxies(client: Client, status: ClusterStatus) -> Iterator[Finding]:

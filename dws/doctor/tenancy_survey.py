@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.access.basic_auth import names_above
 from dws.access.exposure import Guards
-from dws.access.visibility import published_at, upgrade_hint, visibility
+from dws.access.visibility import visibility
 from dws.auth.keys import ClientKey
 from dws.deploy.blobs import ReleaseBlobs, check_site
 from dws.deploy.deploy import ClientLink, take
@@ -30,18 +30,15 @@ from dws.protocol.names import (
     reserved_app_prefix,
 )
 from dws.protocol.releases import state_name
-from dws.protocol.urls import INDEX, NETLIFY_TOML
+from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
 
 #: Time limit for checking the domains, each of which costs a request or two.
 _DOMAINS_MAX_S: Final = 5.0
-#: The search for deployed sites ends after this many requests.
-_SEARCHES_MAX: Final = 20
 
 #: Maximum number of app prefixes whose files are checked. Each check costs a few requests.
 _PREFIXES_MAX: Final = 100
@@ -61,8 +58,7 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         if key is None:
             yield from rules.keyless_findings(config)
         else:
-            sites = _closed_sites(client, status, config)
-            yield from rules.root_findings(config.buckets.get(ROOT, DEFAULTS), time.time(), sites)
+            yield from rules.root_findings(config.buckets.get(ROOT, DEFAULTS))
         yield from rules.ignored_acl_findings(config, client.list(IGNORED_ACLS), time.time())
         yield from rules.expiring_key_findings(config.keys.values(), time.time())
         yield from rules.foreign_key_findings(
@@ -81,25 +77,6 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
-
-
-def closed_folders(client: Client, config: ClusterConfig) -> list[str]:
-    """Return `/` and those of the first top-level folders that a recent upgrade has closed to visitors."""
-    if not rules.was_closed_recently(config.buckets.get(ROOT, DEFAULTS), time.time()):
-        return []
-    listing = client.listing(ROOT, delimiter="/", kinds=FILES | RELEASES)
-    names = [*listing.folders, *(it.name for it in listing.records)]
-    folders = {ROOT if folder_of(it) == ROOT else it for it in names}
-    return sorted(it for it in folders if upgrade_hint(config, it))
-
-
-def _closed_sites(client: Client, status: ClusterStatus, config: ClusterConfig) -> list[str]:
-    if not (folders := closed_folders(client, config)):
-        return []
-    sites = {it.record.name.removesuffix(INDEX) for it in client.stat(it + INDEX for it in folders) if it}
-    sites |= {f"{it}/" for found, _ in islice(search_sites(client), _SEARCHES_MAX) for it in found}
-    sites |= {it.prefix for it in status.apps}
-    return sorted(it for it in sites if upgrade_hint(config, it) and not published_at(config, it))
 
 
 def _sandboxed_sites(client: Client, config: ClusterConfig) -> Iterator[Finding]:

@@ -429,7 +429,7 @@ class Reserved(_Message, tag="reserved"):
     Attributes:
         skip: Indexes of pages that need no upload, because the current version has the same digest.
         backups: Other replica servers that the client must upload to. Empty if they copy from `primary`.
-        knows_ends: Always True. Clients of 0.7.0 check it before they store a page that expires.
+        knows_ends: Always True, because the protocol of 0.8.0 tells clients to check it.
         absent: Indexes of pages that do not currently exist, or None if this is not reported.
         level: The balancer's feature level (see limits.LEVEL).
         room_bytes: The size at which a page of unknown size exceeds its bucket's quota, or -1 for no limit.
@@ -615,7 +615,7 @@ class Versions(_Message, tag="versions"):
         version: With `exact`, return only this version. 0 returns all.
         version_id: With `exact`, return only the version with this S3 id.
         only_folders: With `delimiter`, leave out the pages beside the folders.
-        only_removed: Skip the pages that exist now. A balancer of 0.7.0 lists them all the same.
+        only_removed: Skip the pages that exist now.
     """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]

@@ -1,25 +1,21 @@
 """Stores the default settings of `/` in a cluster with keys: it is private, and it keeps history.
 
 The HTTP processes of such a cluster treat `/` as private even before this. The stored record turns the
-history on, and tells clients and the nodes of 0.7.0, in which a folder without a visibility was open.
+history on, and tells clients.
 """
 
 import logging
 import time
-from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.visibility import CLOSED_REMEDY
-from dws.protocol.messages import FrontEndStatus
 from dws.protocol.names import FILES, RELEASES
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.sdk.password_review import apply_addressed_passwords
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
-from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import default_history_s
 from dws.tenancy.records import ROOT, Bucket
 
@@ -48,8 +44,6 @@ async def store_root_defaults(client: ClientCalls, public: bool = False, has_his
     details = []
     if root.public is None:
         closes = not public and await _is_in_use(client)
-        if closes and is_needed_open(await client.internal.config(), status.front_ends):
-            return root
         root = replace(root, public=public, closed_at=now if closes else 0.0)
         details.append("public" if public else "private")
     if root.history_s is None:
@@ -59,21 +53,12 @@ async def store_root_defaults(client: ClientCalls, public: bool = False, has_his
     entry = AuditEntry(now, ROOT_AUTHOR, "bucket set", ROOT, ", ".join(details))
     await write_records(client, [RecordWrite.of(root, version)], entry)
     if root.closed_at == now:
-        _log.warning("folders that nobody made public are now private: %s", CLOSED_REMEDY)
+        _log.warning("folders without a domain are now private, until `dws bucket set NAME --public`")
     return root
 
 
 def is_settled(root: Bucket) -> bool:
     return root.public is not None and root.history_s is not None
-
-
-def is_needed_open(config: ClusterConfig, front_ends: Iterable[FrontEndStatus]) -> bool:
-    """Return True if a private `/` would make a gateway of 0.7.0 drop a bucket from a domain for `/`."""
-    return (
-        "" in config.domains_by_folder
-        and any(it.public is None and it.is_managed and it.name != ROOT for it in config.buckets.values())
-        and any(it.dws_version.startswith("0.7.") and not it.is_down for it in front_ends)
-    )
 
 
 async def _is_in_use(client: ClientCalls) -> bool:

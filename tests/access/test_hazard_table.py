@@ -145,8 +145,8 @@ def console_with_zip(scene, files, accepted):
     return scene.console("POST", "deploys", body, site=scene.prefix, format="zip", **accepted)
 
 
-def old_client(scene, files, accepted):
-    """Deploy like a client of 0.7.0, which reviews no file and sends no consent."""
+def careless_client(scene, files, accepted):
+    """Deploy like a client that reviews no file and sends no consent."""
 
     class Link(GatewayLink):
         def take(self, step):
@@ -315,7 +315,7 @@ DEPLOYS = (
     command, command_with_zip_at_gateway, python, python_at_gateway, python_with_preview, console,
     console_with_zip,
 )  # fmt: skip
-ANY_CLIENT = (*DEPLOYS, old_client)
+ANY_CLIENT = (*DEPLOYS, careless_client)
 EDITS = (edit, console_edit)
 ROLLBACKS = (rollback, rollback_command, console_rollback)
 
@@ -464,7 +464,7 @@ def test_hazard_stops_every_front_end_until_it_is_accepted(shared_cluster, tmp_p
             assert refusal == case.reason, front_end
         assert scene.visit(case.path) == before, front_end
 
-    able = [it for it in case.front_ends if case.accepted and it is not old_client]
+    able = [it for it in case.front_ends if case.accepted and it is not careless_client]
     for number, front_end in enumerate(able if is_release_run or not able else [able[turn % len(able)]]):
         if number:
             case.prepare(scene := Scene(shared_cluster, tmp_path))

@@ -90,7 +90,7 @@ def test_put_that_no_server_stored_begins_anew() -> None:
     assert hand.kinds() == ["Reserve"] and hand.next(Reserve).message.batch == hand.ids[1]
 
 
-@pytest.mark.parametrize("reply", [None, Error("bad-request", "unknown"), Error("try-again", "busy", 0.1)])
+@pytest.mark.parametrize("reply", [None, Error("try-again", "busy", 0.1)])
 def test_put_begins_anew_only_once_its_ticket_is_known_to_have_failed(reply: Error | None) -> None:
     hand = ticketed()
     for _ in TICKET.servers:

@@ -655,15 +655,3 @@ def test_backoff_for_a_failing_server_doubles_up_to_a_limit() -> None:
     assert lengths == [2, 4, 8, 16, 32, 60, 60, 60]
     directory.penalize(1, now + 61)
     assert not directory.avoid(now + 64), "that was long ago"
-
-
-@pytest.mark.parametrize(
-    ("balancer", "primary", "named"), [(LEVEL - 1, LEVEL, "the balancer"), (LEVEL, 0, "the web server web-1")]
-)
-def test_put_is_aborted_and_names_a_node_that_is_too_old(balancer: int, primary: int, named: str) -> None:
-    hand = put(item("/a"))
-    server = ServerRef(1, "web-1", "tcp://web-1:1", 11, level=primary)
-    hand.answer(Ping, Pong("balancer", 0, 3))
-    hand.answer(Reserve, Reserved(3, VERSION, server, [], 30.0, 2, level=balancer))
-    assert hand.error is errors.Refused and hand.kinds() == ["Abort"]
-    assert str(hand.operation.error).startswith(f"{named} runs an old release")

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.access.visibility import Visibility, upgrade_hint, visibility
+from dws.access.visibility import Visibility, visibility
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
 from dws.tenancy.config import ClusterConfig, quota_of
@@ -86,15 +86,6 @@ def test_domain_for_the_root_keeps_only_the_buckets_that_it_served_before_the_up
     )
     assert visibility(config, "/docs/x", "root.test").is_open == is_served
     assert not visibility(config, "/docs/x").is_open
-
-
-def test_log_names_the_step_only_for_what_the_upgrade_made_private() -> None:
-    upgraded = config_of(*SETTINGS, Bucket("/", False, closed_at=2), private=("/closed/",))
-    assert "`dws bucket set site --public`" in upgrade_hint(upgraded, "/site/index.html")
-    assert "`dws bucket set / --public`" in upgrade_hint(upgraded, "/index.html")
-    assert "--read /_dws/" in upgrade_hint(upgraded, "/_dws/metrics")
-    assert upgrade_hint(upgraded, "/a/x") == upgrade_hint(upgraded, "/closed/x") == ""
-    assert upgrade_hint(config_of(Bucket("/", False)), "/site/index.html") == ""
 
 
 def test_bucket_without_a_quota_inherits_the_root_quota() -> None:

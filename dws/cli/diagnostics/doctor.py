@@ -202,9 +202,7 @@ def _space_cells(servers: Iterable[ServerStatus]) -> list[str]:
     if not (known := [it for it in servers if it.state not in (DEAD, JOINING)]):
         return ["-"] * len(_SPACE_HEADINGS)
     sizes = [(it.bytes_stored, it.metadata_bytes, Space.of(it).free_bytes) for it in known]
-    used, metadata, free = (output.bytes_text(sum(it)) for it in zip(*sizes, strict=True))
-    # Nodes of 0.7.0 do not report their metadata.
-    return [used, metadata if all(it.metadata_bytes for it in known) else "-", free]
+    return [output.bytes_text(sum(it)) for it in zip(*sizes, strict=True)]
 
 
 def _contents_lines(status: ClusterStatus, sites: Sites | str) -> Iterator[str]:

@@ -31,7 +31,7 @@ from dws.errors import (
     TimedOut,
 )
 from dws.protocol.limits import INLINE_MAX_BYTES
-from dws.protocol.messages import ANY, Commit, Committed, Error, Outcome, Redeem, Reserved, Ticket
+from dws.protocol.messages import ANY, Commit, Committed, Outcome, Redeem, Reserved, Ticket
 from dws.protocol.names import RESERVED_PREFIX, epoch_of
 
 #: After this time, the balancer has the batch copied instead of waiting for a server.
@@ -119,12 +119,6 @@ class TicketedPut(PutBatch):
     def resume(self, now: float) -> list[Send]:
         # Reserving could give the batch a second version, while a server is still storing the first.
         return self.await_() if self._ticket and self._abort_error is None else super().resume(now)
-
-    def refused(self, error: Any, now: float) -> list[Send]:
-        # The leader may have changed to one of 0.7.0, which does not know the request.
-        if self._ticket and isinstance(error, Error) and error.code == BadRequest.code:
-            return self.await_()
-        return super().refused(error, now)
 
     def _was_never(self, text: str, now: float) -> list[Send]:
         return self.begin_anew(now) if self._ticket else super()._was_never(text, now)

@@ -13,10 +13,9 @@ from functools import partial
 from math import ceil
 from operator import attrgetter
 from typing import Final
-from urllib.parse import unquote
 
 from dws.access.password_settings import setting_for
-from dws.access.visibility import CLOSED_REMEDY, Visibility, stored_visibility, visibility
+from dws.access.visibility import Visibility, stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.logs.entries import Entry, RequestEntry
 from dws.logs.query import LIMIT_MAX, Query
@@ -31,7 +30,7 @@ from dws.routing.rules import RuleProxy, rule_proxies
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
-from dws.tenancy.history import folder_of, history_of
+from dws.tenancy.history import history_of
 from dws.tenancy.proxy_health import ProxyInfo, UpstreamInfo, proxy_info, proxy_infos
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy
 from dws.tenancy.space import breakdown_text, quota_remedy
@@ -40,7 +39,6 @@ from dws.tenancy.space import breakdown_text, quota_remedy
 LIFTED_QUOTA_BYTES: Final = (1 << 63) - 2
 _QUOTA_PERCENT: Final = 90
 _EXPIRY_DAYS: Final = 7
-_CLOSED_DAYS: Final = 14
 _DAY_S: Final = 86_400
 _listed: Final = partial(names_text, limit=20)
 #: What each state of a certificate means, and the remedy if nothing more specific is known.
@@ -65,32 +63,12 @@ STATIC_FOLDER: Final = "static/"
 HOME_PAGE: Final = "index.html"
 
 
-def was_closed_recently(root: Bucket, now: float) -> bool:
-    return not root.public and now < root.closed_at + _CLOSED_DAYS * _DAY_S
-
-
-def root_findings(root: Bucket, now: float, sites: Sequence[str] = ()) -> Iterator[Finding]:
-    """Yield a finding if `/`, in a cluster with keys, lacks its defaults or got them in a recent upgrade.
-
-    `sites` are the folders that the upgrade has closed, and that look like sites.
-    """
+def root_findings(root: Bucket) -> Iterator[Finding]:
+    """Yield a finding if `/`, in a cluster with keys, lacks its defaults."""
     if root.public is None:
-        text = "/ has no stored settings, so its folders keep no history, and gateways of 0.7.0 serve them"
-        remedy = "finish any upgrade or recovery, or make room on the disks; a restart also tries again"
+        text = "/ has no stored settings, so its folders keep no history"
+        remedy = "finish any recovery, or make room on the disks; a restart also tries again"
         yield notice("root-unset", "cluster", text, remedy)
-    elif was_closed_recently(root, now):
-        text = f"the folders that nobody made public became private at {time_text(root.closed_at)}"
-        text += f"; these look like sites or apps, and have no domain: {_listed(sites)}" if sites else ""
-        yield notice("folders-closed", "cluster", text, CLOSED_REMEDY)
-
-
-def refused_visitor_findings(entries: Iterable[Entry], closed: Iterable[str]) -> Iterator[Finding]:
-    """Yield a finding for the `closed` folders at which the logged refusals show visitors without a key."""
-    visits = (it for it in entries if isinstance(it, RequestEntry) and it.status == 401 and not it.key)
-    visited = {folder_of(it.site or unquote(it.path.partition("?")[0])) for it in visits}
-    if names := [it for it in closed if folder_of(it) in visited]:
-        text = f"visitors were refused in the last hour, at folders that the upgrade closed: {_listed(names)}"
-        yield notice("visitors-refused", "cluster", text, CLOSED_REMEDY)
 
 
 def ignored_acl_findings(config: ClusterConfig, notes: Iterable[Record], now: float) -> Iterator[Finding]:

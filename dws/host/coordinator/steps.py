@@ -8,7 +8,6 @@ from msgspec import Struct
 from dws.host.etcd.member import Member, peer_url
 from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
-from dws.primitives.versions import is_at_least
 from dws.protocol.messages import AWAY, ClusterStatus, ServerStatus
 
 #: How long an observation waits for the hosts' reports.
@@ -35,10 +34,6 @@ class Observation(Struct, frozen=True):
         """Return the names of the nodes of one role that the host's agent reports as running."""
         nodes = report.nodes if (report := self.reports.get(host.id)) else ()
         return [node.name for node in nodes if node.role == role and not node.problem]
-
-    def may_lead(self, host: Host) -> bool:
-        """Return False if the host's balancer would open the folders that a recovery has closed."""
-        return not self.status.closed or is_at_least(host.version, (0, 8))
 
     def member_of(self, host: Host) -> Member | None:
         """Return the member of the host's seat. A member has no name until it has started."""

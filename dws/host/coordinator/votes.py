@@ -103,7 +103,7 @@ def _may_vote(seen: Observation, host: Host) -> bool:
     if (host.seat and host.seat.is_voter) or (host.runs_balancer and not roster.uses_etcd):
         return True
     is_able = host.id in seen.reports and bool(host.can_vote or roster.external_peers)
-    return (host.runs_balancer or is_able) and seen.may_lead(host) and not version_problem(roster, host)
+    return (host.runs_balancer or is_able) and not version_problem(roster, host)
 
 
 def _keeps_majority(seen: Observation, without: Member | None = None) -> bool:
@@ -155,8 +155,6 @@ def _missing_voters(seen: Observation) -> Steps:
                 yield Wait(f"etcd to be installed on {host.name} (apt install etcd-server)")
             elif version_problem(seen.roster, host):
                 yield Wait(f"a compatible version of etcd on {host.name}")
-            elif not seen.may_lead(host):
-                yield Wait(f"an upgrade of {host.name}, or `dws bucket confirm /`")
             elif host.id not in seen.reports:
                 yield Wait(f"{host.name} to answer at {host.agent}")
 
@@ -317,10 +315,9 @@ def _begin(seen: Observation, host: Host) -> Steps:
         return
     active = (it for it in roster.hosts if it.state is HostState.ACTIVE and it.id in seen.reports)
     current = (it for it in active if not seen.reports[it.id].copy_problem)
-    successor = next(filter(seen.may_lead, current), None)
+    successor = next(current, None)
     if successor is None:
-        wanted = "an upgraded host" if seen.status.closed else "a host"
-        yield Wait(f"{wanted} with a current copy of the catalog to replace the balancer on {host.name}")
+        yield Wait(f"a host with a current copy of the catalog to replace the balancer on {host.name}")
     else:
         begun = roster.with_host(replace(successor, runs_balancer=True))
         succession = Succession(successor.id, roster.generation + 1)

@@ -217,7 +217,7 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         policy: The S3 bucket policy that set `public` or these prefixes, as JSON. It is only displayed.
         creator: BY_ADMIN or BY_KEY. It is empty for a plain folder, and in the records of version 0.2.0.
         lineage: None unless a bucket of this name has been retired or succeeded by another.
-        closed_at: Only for `/`: the Unix time at which the upgrade from 0.7.0 made it private, or 0.
+        closed_at: Only for `/`: the Unix time at which it became private although it had files, or 0.
     """
 
     name: str

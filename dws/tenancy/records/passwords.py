@@ -18,7 +18,7 @@ class SitePassword(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         scrypt: The hash of the password. If it is empty, the prefix is protected and no password matches.
-            Without a `salt`, it is the text of a bcrypt hash, which matches nothing on a node of 0.7.0.
+            Without a `salt`, it is the text of a bcrypt hash.
     """
 
     prefix: str

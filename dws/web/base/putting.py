@@ -14,7 +14,6 @@ import os
 import secrets
 import shutil
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -184,12 +183,7 @@ async def put_page(
     [read] = await items_of(runner, {page.name: source}, ExitStack(), has_expiry=False)
     page.source, page.size, page.digest = read.source, read.size, read.digest
     set_extra(page, extra)
-    put = partial(put_batch, runner, [page], _DEFAULT_COPIES, 0.0, WRITE_TIMEOUT_S, is_wanted)
-    result, size_bytes = await put()
-    if result.skipped and page.is_forced:
-        # A balancer of 0.7.0 skips any page whose content and metadata are unchanged.
-        set_extra(page, {**extra(), "again": repr(time.time())})
-        result, size_bytes = await put()
+    result, size_bytes = await put_batch(runner, [page], _DEFAULT_COPIES, 0.0, WRITE_TIMEOUT_S, is_wanted)
     page.size = max(page.size, size_bytes)
     return result
 

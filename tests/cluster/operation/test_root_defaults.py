@@ -1,6 +1,5 @@
 """Clusters with keys that have no hosts get the same defaults for `/`: private, with history."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -39,11 +38,8 @@ def test_separate_nodes_close_the_folders_of_an_earlier_release_and_keep_domains
                 process.communicate()
         assert (process.returncode, root.public, root.history_s) == (0, False, 604_800)
         assert visitor.get(f"{url}/a", timeout=WITHIN_S, headers={"Host": "www.test"}).status_code == 200
-        for path in ("/backups/db.sql", "/wp-admin/"):
+        for path in ("/backups/db.sql", "/blog/"):
             assert visitor.get(url + path, timeout=WITHIN_S).status_code == 401
-        notices = json.loads(cluster.command("doctor", "--json", check=False).stdout)["notices"]
-        named = {it["code"]: it["text"].rpartition(": ")[2] for it in notices}
-        assert (named["folders-closed"], named["visitors-refused"]) == ("/blog/", "/backups/")
 
 
 @pytest.mark.parametrize("has_site", [False, True])

@@ -15,18 +15,9 @@ def config_of(*buckets: Bucket, private: tuple[str, ...] = ()) -> ClusterConfig:
     return config
 
 
-@pytest.mark.parametrize(
-    ("root", "now", "codes"),
-    [
-        (Bucket("/"), 1e9, ["root-unset"]),
-        (Bucket("/", False), 1e9, []),
-        (Bucket("/", False, closed_at=1e9), 1e9 + 86_400, ["folders-closed"]),
-        (Bucket("/", False, closed_at=1e9), 1e9 + 15 * 86_400, []),
-        (Bucket("/", True, closed_at=1e9), 1e9, []),
-    ],
-)
-def test_doctor_names_the_step_after_an_upgrade_has_closed_folders(root, now, codes) -> None:
-    assert [it.code for it in rules.root_findings(root, now)] == codes
+@pytest.mark.parametrize(("root", "codes"), [(Bucket("/"), ["root-unset"]), (Bucket("/", False), [])])
+def test_doctor_reports_a_root_without_stored_settings(root, codes) -> None:
+    assert [it.code for it in rules.root_findings(root)] == codes
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,6 @@ def test_host_without_options_is_private_with_history_until_its_owner_says_other
         assert not host.command("put", "-", "--to", "/backups/db.sql", input="dump").stderr
         assert fetch(f"{host.url}/backups/db.sql").status_code == 401
         assert json.loads(host.command("bucket", "show", "backups", "--json").stdout)["history_s"] == 604_800
-        assert "folders-closed" not in host.command("doctor", "--json", check=False).stdout
         host.command("bucket", "set", "/", "--public")
         with host.client() as client, pytest.raises(dws.Refused, match=f"^{FLAG} is refused"):
             host_service._apply_default(client, True, is_new=False)

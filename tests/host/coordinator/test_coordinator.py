@@ -50,14 +50,14 @@ class Cluster:
         self.etcd_id, self.learners, self.voters, self.started = "", set(), set(), {}
         self.urls, self.names = {}, {}
         self.former_balancers, self.rolled_back = {}, set()
-        self.pages_without_copy, self.closed = 0, ""
+        self.pages_without_copy = 0
         self.last_alone, self.log = "h1", []
         self.join(state=HostState.ACTIVE, runs_balancer=True, **(first or {}))
         self.settle()
 
     def join(self, **fields):
         name = f"h{next(self.numbers)}"
-        fields = {"can_vote": True, "version": "0.7.0", "etcd_version": "3.5.16"} | fields
+        fields = {"can_vote": True, "version": "0.8.0", "etcd_version": "3.5.16"} | fields
         host = Host(id=name, name=name, address=name, servers=(name,), **fields)
         self.save(self.roster.with_host(host))
 
@@ -180,7 +180,7 @@ class Cluster:
             refused=[RefusedServer(name, 1, Stale.code, "", 0.0) for name in self.rolled_back],
             servers=list(self.servers.values()), balancers=balancers, front_ends=[], epoch=1,
             unavailable_pages=self.pages_without_copy, repair=SimpleNamespace(text="", missing_bytes=0),
-            copies=self.roster.copies, bytes_visible=0, kept_bytes=0, own_copies=[], closed=self.closed,
+            copies=self.roster.copies, bytes_visible=0, kept_bytes=0, own_copies=[], closed="",
         )  # fmt: skip
         reports = {
             name: HostReport(
@@ -303,25 +303,6 @@ def test_cluster_that_shrinks_and_grows_is_like_one_that_was_founded_at_each_siz
         assert (cluster.settle(), roles(cluster)) == ([], roles(Cluster().grow(size - 1)))
     for size in (2, 3):
         assert roles(cluster.grow(1)) == roles(Cluster().grow(size - 1))
-
-
-@pytest.mark.parametrize(("version", "leaders"), [("0.7.0", {"h1"}), ("0.8.0", {"h1", "h2", "h3"})])
-def test_old_hosts_get_no_balancer_while_folders_are_closed(version, leaders):
-    cluster = Cluster({"version": "0.8.0"})
-    cluster.closed = "folders are closed"
-    cluster.grow(2, version=version)
-    assert {it.name for it in cluster.roster.hosts if it.runs_balancer} == leaders
-    cluster.closed = ""
-    assert (cluster.settle(), cluster.voters) == ([], {"h1", "h2", "h3"})
-
-
-def test_only_balancer_does_not_move_to_an_old_host_while_folders_are_closed():
-    cluster = Cluster({"version": "0.8.0"}).grow(1)
-    cluster.closed = "folders are closed"
-    cluster.remove("h1")
-    assert any("an upgraded host" in it for it in cluster.settle())
-    cluster.closed = ""
-    assert (cluster.settle(), [it.name for it in cluster.roster.hosts]) == ([], ["h2"])
 
 
 def test_last_voter_leaves_etcd_only_after_its_reservation_and_even_if_a_host_has_joined():

@@ -32,7 +32,7 @@ from dws.access.policy import (
     decide,
     decide_index,
 )
-from dws.access.visibility import upgrade_hint, visibility
+from dws.access.visibility import visibility
 from dws.auth.keyring import Keyring
 from dws.auth.sending import is_on_this_computer
 from dws.primitives.printable import printable
@@ -180,10 +180,7 @@ class Permission:
         config, sender = self.config(), self._sender_of(request, writes=writes) if self.has_keys else _KEYLESS
         for name, action in actions.items():
             if denial := decide(sender, action, name, config):
-                error = refusal_for(denial, writes, list(actions), config.private)
-                if denial.reason is Reason.NO_CREDENTIAL and not writes:
-                    error.reason += upgrade_hint(config, name)
-                raise error
+                raise refusal_for(denial, writes, list(actions), config.private)
         return sender
 
 
