@@ -24,7 +24,7 @@ from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import covers_name, folder_of
-from dws.tenancy.records import ROOT, SUSPENDED, AccessKey, Bucket, Grant, LifecycleRule
+from dws.tenancy.records import ROOT, SUSPENDED, AccessKey, Bucket, Grant, LifecycleRule, bucket_page
 from dws.tenancy.records.access_keys import BASIC_RIGHTS, Right
 
 
@@ -272,7 +272,7 @@ def may_see_version(principal: Principal, name: str, version: int, config: Clust
     if principal.is_admin:
         return True
     if 0 < bucket.removed_at <= principal.issued_at:
-        return version > config.bucket_versions[bucket.name]
+        return version > config.stored(bucket_page(bucket.name)).version
     return version > bucket.identity.inherited_version
 
 

@@ -293,7 +293,7 @@ class ConfigRestore:
         for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
             if _is_open(planned, name) and not _is_open(self._saved_config.buckets, name):
                 new[name] = replace(new.get(name) or Bucket(name, created_at=time.time()), public=False)
-        versions = {name: live.bucket_versions[name] for name in unused}
+        versions = {name: live.stored(bucket_page(name)).version for name in unused}
         writes = [self._bucket_write(bucket, versions.get(name, ABSENT)) for name, bucket in new.items()]
         refused = self._store_config(writes)
         self._buckets |= unused
@@ -372,7 +372,7 @@ class ConfigRestore:
         for name in sorted(folders & live.buckets.keys()):
             if self._saved_config.bucket(name) and not live.bucket(name):
                 bucket = live.buckets[name].reopened()
-                if self._store_config([RecordWrite.of(bucket, live.bucket_versions[name])]):
+                if self._store_config([RecordWrite.of(bucket, live.stored(bucket_page(name)).version)]):
                     self._foreign.add(name)
                 else:
                     self._buckets[name] = bucket

@@ -134,7 +134,7 @@ async def export_async(client: ClientCalls, name: str = "") -> str:
     that of the only file that has been applied, or else "main".
     """
     world, _ = await _read_world(client, {})
-    owners = world.config.declared_by
+    owners = {page: file for page in world.config.pages if (file := world.config.declared_by(page))}
     names = set(owners.values())
     name = name or (min(names) if len(names) == 1 else "main")
     others = ", ".join(sorted(names - {name}))
@@ -224,7 +224,7 @@ async def apply_file(client: ClientCalls, file: File, options: Options) -> Appli
 
 
 def _declared_versions(config: ClusterConfig) -> dict[str, int]:
-    return {page: config.decoded[page][0] for page in config.declared_by}
+    return {page: it.version for page, it in config.pages.items() if config.declared_by(page)}
 
 
 def _may_protect(change: Change) -> bool:
@@ -272,7 +272,7 @@ def _ownership_hazards(name: str, config: ClusterConfig, changes: list[Change]) 
     def label(change: Change) -> str:
         return f"{change.section.subject} {change.name}"
 
-    owners = ((it, config.declared_by.get(it.page, name)) for it in changes if it.old)
+    owners = ((it, config.declared_by(it.page) or name) for it in changes if it.old)
     if others := [f"{label(it)} (by {owner})" for it, owner in owners if owner != name]:
         remedy = "leave them to their file"
         yield Hazard(ErrorReason.LOSS, "another file declares these records", others, remedy, "take_over")

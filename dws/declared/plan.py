@@ -123,7 +123,7 @@ def plan(file: File, world: World, marks: dict[str, Mark]) -> list[Change]:
 def _with_names_freed(file: File, config: ClusterConfig) -> dict[str, Domain]:
     """Return the domains without the host names that the file drops, so that it can give them to others."""
     domains = {
-        host: it for host, it in config.domains.items() if config.declared_by.get(page_of(it)) != file.name
+        host: it for host, it in config.domains.items() if config.declared_by(page_of(it)) != file.name
     }
     for entry in (it for it in file.entries if it.section.record_type is Domain):
         with blaming(*entry.place):

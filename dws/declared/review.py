@@ -74,7 +74,7 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         self._pages = {it.name: it for it in pages}
         self._staged, self._config, self._version = dict(self._pages), world.config, _STAGED
         self._is_stale = True
-        declared = {it: world.config.records.get(it) for it in world.config.declared_by}
+        declared = {page: it for page, it in world.config.records.items() if world.config.declared_by(page)}
         logins = (declared | {it.page: it.new for it in changes}).values()
         self._protected = {it.prefix for it in logins if isinstance(it, SitePassword) and not it.removed_at}
         self._written = {it.page for it in changes}
@@ -89,7 +89,7 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
     @property
     def config(self) -> ClusterConfig:
         if self._is_stale:
-            self._config = ClusterConfig(self._staged.values(), self._config.private, earlier=self._config)
+            self._config = ClusterConfig(self._staged.values(), self._config.private)
             self._is_stale = False
         return self._config
 
@@ -183,7 +183,7 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
             # The file's own passwords for a folder replace those that would follow the domain there.
             copies = [it for it in copies if it.prefix not in self._protected]
             # The file would not manage a copy of its own password, which would then outlast every change.
-            declared = (config.records.get(it) for it in config.declared_by)
+            declared = (it for page, it in config.records.items() if config.declared_by(page))
             hashes = {it.scrypt for it in declared if isinstance(it, SitePassword)}
             if left := sorted({it.prefix for it in copies if it.scrypt in hashes}):
                 text = f"{new.host} would leave its declared passwords behind, and serve these folders"

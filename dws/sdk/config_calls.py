@@ -20,7 +20,7 @@ from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Consent, Hazard, require_accept
 from dws.primitives.printable import shell_word
 from dws.protocol.addresses import is_reserved_host
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ABSENT, ANY, ClusterStatus, SpaceUse, Versions, View
+from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, FILES, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.routing.review import rule_hazards
 from dws.routing.validation import checked_domain
@@ -649,9 +649,9 @@ class ConfigCalls(ClientCalls):
 
     async def _domain_config(self) -> ClusterConfig:
         """Return a configuration that has only the domains."""
-        config = ClusterConfig(pages := await self.internal.records(records.DOMAINS))
+        config = ClusterConfig(await self.internal.records(records.DOMAINS))
         if any(it.rule_parts for it in config.domains.values()):
-            return ClusterConfig(pages + await self.internal.records(RULE_PARTS), earlier=config)
+            return config.updated(await self.internal.records(RULE_PARTS))
         return config
 
     async def domains(self) -> list[Domain]:
@@ -700,7 +700,7 @@ async def move_hazards(client: ClientCalls, config: ClusterConfig, old: Domain, 
 
 def _version_in(config: ClusterConfig, host: str) -> int:
     """Return the version of a domain's page."""
-    return config.decoded.get(records.DOMAINS + host, (ABSENT,))[0]
+    return config.stored(records.DOMAINS + host).version
 
 
 def check_same_certificate(existing: Domain, given: str) -> None:

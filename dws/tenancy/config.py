@@ -1,18 +1,21 @@
 """A snapshot of the cluster's configuration: its buckets and keys, and where each host name leads."""
 
+from bisect import insort
 from collections.abc import Iterable, Iterator, Mapping
 from copy import copy
 from functools import cached_property
 from itertools import dropwhile
 from math import inf
-from typing import Final, TypeVar
+from types import NoneType
+from typing import Final, TypeVar, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.protocol.messages import Record
+from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import RESERVED_PREFIX, is_below
 from dws.tenancy.records import (
+    DOMAINS,
     ROOT,
     AccessKey,
     AppGroups,
@@ -28,8 +31,8 @@ from dws.tenancy.records import (
     setting_of,
 )
 from dws.tenancy.records.certificates import AccountBinding, DnsProvider
-from dws.tenancy.records.domains import joined_domain
-from dws.tenancy.records.marks import mark_in
+from dws.tenancy.records.domains import RulePart, joined_domain
+from dws.tenancy.records.marks import Mark, mark_in
 from dws.tenancy.records.registry import removal_time, required_prefixes
 
 DEFAULTS: Final = Bucket(ROOT)
@@ -79,90 +82,233 @@ class PasswordSetting(Struct, eq=False):
     users: dict[str, SitePassword] = {}
 
 
+class Stored(Struct, frozen=True, gc=False):
+    """What a page below CONFIG_PREFIX holds. `setting` is None if the page is unreadable or opaque.
+
+    `required` has the prefixes that must not be served because it is unreadable.
+    """
+
+    setting: Setting | None
+    mark: Mark = Mark()
+    version: int = ABSENT
+    checksum: int = 0
+    modified: float = 0.0
+    has_content: bool = False
+    required: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, page: Record) -> "Stored":
+        setting, extra, checksum = setting_of(page), page.extra, checksum_of(page.name, page.version)
+        required = required_prefixes(extra) if setting is None else ()
+        return cls(setting, mark_in(extra), page.version, checksum, page.modified, page.size > 0, required)
+
+
+_NO_PAGE: Final = Stored(None)
+#: The indexes that are computed on demand, each with the types of record that it depends on.
+_DERIVED: Final[dict[str, set[type]]] = {
+    "proxies": {Proxy, Domain}, "app_groups": {AppGroups}, "passwords": {SitePassword, Bucket},
+    "certificates": {HostCertificate, Domain}, "dns_providers": {DnsProvider}, "binding": {AccountBinding},
+    "has_private": {Bucket, NoneType}, "preview_domain": {Domain},
+}  # fmt: skip
+
+
 class ClusterConfig:
     """The decoded records of a cluster, with the indexes that requests need. Treat it as immutable.
+
+    `updated` returns the next configuration, and decodes and indexes only the pages that have changed. The
+    indexes are therefore in no particular order.
 
     Args:
         records: The pages below CONFIG_PREFIX.
         private: The prefixes of the balancer's `private` setting.
         has_keys: If True, `/` is private unless its record says otherwise.
-        earlier: A configuration of the same cluster, whose unchanged records need not be decoded again.
     """
 
     def __init__(
-        self, records: Iterable[Record] = (), private: Iterable[str] = (), *, has_keys: bool = False,
-        earlier: "ClusterConfig | None" = None,
-    ) -> None:  # fmt: skip
+        self, records: Iterable[Record] = (), private: Iterable[str] = (), *, has_keys: bool = False
+    ) -> None:
         self.private = tuple(private)
         self.unconfirmed = tuple(dropwhile(lambda it: it != UNCONFIRMED, self.private))[1:]
         """The folders that nobody has confirmed since a recovery of the catalog."""
         self.checksum = 0
+        self.pages: dict[str, Stored] = {}
         self.records: dict[str, Setting] = {}
         """The readable records by page name, including those that mark a removal."""
         self.withheld: dict[str, str] = {}
         """The prefixes that are not served, each with the page of the required record that is unreadable."""
-        self.declared_by: dict[str, str] = {}
-        """The name of the file of `dws apply` that declares a record in use, by the record's page."""
-        self.decoded: dict[str, tuple[int, int, Setting | None, str]] = {}
-        """The version, the checksum, the record and the declaring file of each page."""
-        for record in records:
-            name, version = record.name, record.version
-            if (decoded := earlier.decoded.get(name) if earlier else None) is None or decoded[0] != version:
-                decoded = version, checksum_of(name, version), setting_of(record), mark_in(record.extra).file
-            _, checksum, setting, file = self.decoded[name] = decoded
-            if file and not removal_time(setting):
-                self.declared_by[name] = file
-            self.checksum ^= checksum
-            if setting is None:
-                self.withheld |= dict.fromkeys(required_prefixes(record.extra), name)
-            else:
-                self.records[name] = setting
-        self.buckets = {it.name: it for it in self._all(Bucket)}
-        self.bucket_versions = {name: self.decoded[bucket_page(name)][0] for name in self.buckets}
-        """The versions of the pages that store `buckets`."""
-        if has_keys and (root := self.buckets.get(ROOT, DEFAULTS)).public is None:
-            self.buckets[ROOT] = replace(root, public=False, closed_at=inf)
-        self.keys = {it.id: it for it in (*self._all(AccessKey), *self.in_use(AccessKey))}
+        self.buckets: dict[str, Bucket] = {}
+        self.keys: dict[str, AccessKey] = {}
         """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
-        for domain in (it for it in self.in_use(Domain) if it.rule_parts):
-            self.records[page_of(domain)] = joined_domain(domain, self.records)
-        self.domains = {it.host: it for it in self.in_use(Domain)}
-        self.proxies: dict[str, list[Proxy]] = {}
-        """The proxies in force by the name of their domain, the longest path first."""
-        for proxy in sorted(self.in_use(Proxy), key=lambda it: -len(it.path)):
-            if (owner := self.domains.get(proxy.host)) and (owner.prefix or owner.is_for_proxies):
-                self.proxies.setdefault(proxy.host, []).append(proxy)
-        self.app_groups = {it.prefix: it for it in self.in_use(AppGroups) if it.groups}
-        """The apps that have groups, by URL prefix."""
-        self.passwords: dict[tuple[str, bool], PasswordSetting] = {}
-        """The site passwords, by their prefix and by whether they are only for previews."""
-        for it in passwords_in_force(self._all(SitePassword), self.buckets):
-            scope = (it.prefix, it.previews)
-            self.passwords.setdefault(scope, PasswordSetting(it.prefix)).users[it.user] = it
-        self.certificates = {
-            it.host: it for it in self.in_use(HostCertificate)
-            if it.host in self.domains_by_name or not it.for_domain
-        }  # fmt: skip
-        """The certificates in use. That of a removed domain is used again if the domain is added again."""
-        self.dns_providers = {it.domain: it for it in self.in_use(DnsProvider)}
-        self.binding = next(iter(self.in_use(AccountBinding)), None)
-        has_private_bucket = any(it.public is False for it in self.buckets.values())
-        self.has_private = bool(self.private or self.withheld or has_private_bucket)
+        self.domains: dict[str, Domain] = {}
+        self._has_keys = has_keys
+        self._by_type: dict[type, dict[str, Setting]] = {}
+        self._store({it.name: Stored.of(it) for it in records})
+
+    def updated(self, pages: Iterable[Record], gone: Iterable[str] = ()) -> "ClusterConfig":
+        """Return the configuration after some pages were written, and those named in `gone` were deleted."""
+        written = {it.name: Stored.of(it) for it in pages if it.version != self.stored(it.name).version}
+        return self.with_pages(dict.fromkeys(gone, _NO_PAGE) | written)
+
+    def with_records(self, *settings: Setting) -> "ClusterConfig":
+        """Return the configuration that the writes of some records would leave, for their review."""
+        pages = {page_of(it): it for it in settings}
+        return self.with_pages({page: replace(self.stored(page), setting=it) for page, it in pages.items()})
+
+    def with_pages(self, pages: Mapping[str, Stored]) -> "ClusterConfig":
+        if not pages:
+            return self
+        after = copy(self)
+        ClusterConfig._store(after, pages)
+        return after
 
     def changed(self, **indexes: object) -> "ClusterConfig":
-        """Return a copy with other indexes, such as `domains`, for the review of a change."""
+        """Return a copy with other indexes, such as `passwords`, for the review of a change."""
         after = copy(self)
-        vars(after).pop("domains_by_folder", None)
-        vars(after).pop("domains_by_name", None)
+        if "domains" in indexes:
+            vars(after).pop("domains_by_folder", None)
+            vars(after).pop("domains_by_name", None)
         vars(after).update(indexes)
         return after
+
+    def _store(self, pages: Mapping[str, Stored]) -> None:
+        """Add pages. An earlier configuration may share the indexes, so each is copied before it changes."""
+        old = {page: self.stored(page) for page in pages}
+        both = (*old.values(), *pages.values())
+        types = {type(it.setting) for it in both if it.setting or it.required}
+        self.pages, self.records = self.pages | dict(pages), self.records.copy()
+        self._by_type = self._by_type | {it: self._by_type.get(it, {}).copy() for it in types}
+        for page, stored in pages.items():
+            self.checksum ^= old[page].checksum ^ stored.checksum
+            if stored.setting is not None:
+                self.records[page] = self._by_type[type(stored.setting)][page] = stored.setting
+            elif (dropped := self.records.pop(page, None)) is not None:
+                del self._by_type[type(dropped)][page]
+            if stored is _NO_PAGE:
+                del self.pages[page]
+        if NoneType in types:
+            self.withheld = {prefix: page for page, it in self.pages.items() for prefix in it.required}
+        settings = [it.setting for it in both]
+        self._index_buckets([it.name for it in settings if isinstance(it, Bucket)])
+        self._index_keys([it for it in settings if isinstance(it, AccessKey)])
+        self._index_domains([it.host for it in settings if isinstance(it, Domain | RulePart)])
+        for name in (name for name, sources in _DERIVED.items() if sources & types):
+            vars(self).pop(name, None)
+
+    def _index_buckets(self, names: list[str]) -> None:
+        self.buckets = self.buckets.copy() if names else self.buckets
+        for name in names:
+            if isinstance(bucket := self.records.get(bucket_page(name)), Bucket):
+                self.buckets[name] = bucket
+            else:
+                self.buckets.pop(name, None)
+        if self._has_keys and (root := self.buckets.get(ROOT, DEFAULTS)).public is None:
+            self.buckets = self.buckets | {ROOT: replace(root, public=False, closed_at=inf)}
+
+    def _index_keys(self, changed: list[AccessKey]) -> None:
+        if any(it.id in self.keys or it.revoked_at for it in changed) or not self.keys:
+            # Several records may have the same id.
+            self.keys = {it.id: it for it in (*self._all(AccessKey), *self.in_use(AccessKey))}
+        elif changed:
+            self.keys = self.keys | {it.id: it for it in changed}
+
+    def _index_domains(self, hosts: list[str]) -> None:
+        if not hosts:
+            return
+        old, self.domains = self.domains, self.domains.copy()
+        for host in dict.fromkeys(hosts):
+            head = self.stored(DOMAINS + host).setting
+            if isinstance(head, Domain) and not head.removed_at:
+                self.domains[host] = self.records[DOMAINS + host] = joined_domain(head, self.records)
+            else:
+                self.domains.pop(host, None)
+        changed = [it for host in set(hosts) for it in (old.get(host), self.domains.get(host)) if it]
+        if "domains_by_name" in vars(self):
+            self._index_names(changed)
+        if "domains_by_folder" in vars(self):
+            self._index_folders(changed)
+
+    def _index_names(self, changed: list[Domain]) -> None:
+        """Update `domains_by_name`, given the old and the new records of the domains that have changed."""
+        by_name = self.domains_by_name = self.domains_by_name.copy()
+        for domain in changed:
+            for name in (it for it in domain.names if by_name.get(it) is domain):
+                del by_name[name]
+        for domain in (it for it in changed if self.domains.get(it.host) is it):
+            by_name |= {name: self.domains.get(name, domain) for name in domain.names}
+
+    def _index_folders(self, changed: list[Domain]) -> None:
+        """Update `domains_by_folder` in the same way."""
+        by_folder = self.domains_by_folder = self.domains_by_folder.copy()
+        for domain in (it for it in changed if it.prefix):
+            top = top_folder(domain.prefix)
+            others = [it for it in by_folder.pop(top, ()) if it is not domain]
+            if self.domains.get(domain.host) is domain:
+                insort(others, domain, key=lambda it: it.host)
+            if others:
+                by_folder[top] = others
+
+    def stored(self, page: str) -> Stored:
+        """Return what a page holds. A missing page has the version ABSENT."""
+        return self.pages.get(page, _NO_PAGE)
+
+    def declared_by(self, page: str) -> str:
+        """Return the name of the file of `dws apply` that declares a record in use, or ""."""
+        stored = self.stored(page)
+        return "" if removal_time(stored.setting) else stored.mark.file
 
     def in_use(self, record_type: type[_Setting]) -> list[_Setting]:
         """Return the records of one type, except those that are removed or revoked."""
         return [it for it in self._all(record_type) if not removal_time(it)]
 
-    def _all(self, record_type: type[_Setting]) -> list[_Setting]:
-        return [it for it in self.records.values() if type(it) is record_type]
+    def pages_of(self, record_type: type[_Setting]) -> dict[str, _Setting]:
+        """Return the records of one type by page name, including those that mark a removal."""
+        return {page: cast(_Setting, self.records[page]) for page in self._by_type.get(record_type, ())}
+
+    def _all(self, record_type: type[_Setting]) -> Iterable[_Setting]:
+        return self.pages_of(record_type).values()
+
+    @cached_property
+    def proxies(self) -> dict[str, list[Proxy]]:
+        """The proxies that have their own records, by the name of their domain, the longest path first.
+
+        `dws.routing.proxies` adds those that are stored in a domain's rules.
+        """
+        found: dict[str, list[Proxy]] = {}
+        for proxy in sorted(self.in_use(Proxy), key=lambda it: (-len(it.path), it.path)):
+            if (owner := self.domains.get(proxy.host)) and (owner.prefix or owner.is_for_proxies):
+                found.setdefault(proxy.host, []).append(proxy)
+        return found
+
+    @cached_property
+    def app_groups(self) -> dict[str, AppGroups]:
+        """The apps that have groups, by URL prefix."""
+        return {it.prefix: it for it in self.in_use(AppGroups) if it.groups}
+
+    @cached_property
+    def passwords(self) -> dict[tuple[str, bool], PasswordSetting]:
+        """The site passwords, by their prefix and by whether they are only for previews."""
+        found: dict[tuple[str, bool], PasswordSetting] = {}
+        for it in passwords_in_force(self._all(SitePassword), self.buckets):
+            found.setdefault((it.prefix, it.previews), PasswordSetting(it.prefix)).users[it.user] = it
+        return found
+
+    @cached_property
+    def certificates(self) -> dict[str, HostCertificate]:
+        """The certificates in use. That of a removed domain is used again if the domain is added again."""
+        stored = self.in_use(HostCertificate)
+        return {it.host: it for it in stored if it.host in self.domains_by_name or not it.for_domain}
+
+    @cached_property
+    def dns_providers(self) -> dict[str, DnsProvider]:
+        return {it.domain: it for it in self.in_use(DnsProvider)}
+
+    @cached_property
+    def binding(self) -> AccountBinding | None:
+        return next(iter(self.in_use(AccountBinding)), None)
+
+    @cached_property
+    def has_private(self) -> bool:
+        return bool(self.private or self.withheld) or any(it.public is False for it in self.buckets.values())
 
     def withheld_by(self, name: str) -> str:
         """Return the page of an unreadable record that could cover a page or folder, or ""."""
@@ -172,7 +318,7 @@ class ClusterConfig:
     def domains_by_folder(self) -> dict[str, list[Domain]]:
         """The domains that serve pages, by the top-level folder of their prefix. That of `/` is ""."""
         found: dict[str, list[Domain]] = {}
-        for domain in self.domains.values():
+        for _, domain in sorted(self.domains.items()):
             if domain.prefix:
                 found.setdefault(top_folder(domain.prefix), []).append(domain)
         return found

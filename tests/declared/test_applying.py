@@ -140,8 +140,9 @@ def test_export_of_what_commands_made_only_marks_it(tmp_path):
         applied, again = asyncio.run(apply())
         after = cluster.admin.internal.config()
         assert {it.action for it in applied.changes} == {"mark"} and again == text
-        assert len(after.declared_by) == len(applied.changes) >= 12
-        assert {it: after.records[it] for it in after.declared_by}.items() <= before.items()
+        declared = list(filter(after.declared_by, after.records))
+        assert len(declared) == len(applied.changes) >= 12
+        assert {it: after.records[it] for it in declared}.items() <= before.items()
         assert cluster.admin.get("/_dws/config/proxies/c.test/api/proxy") == b"down"
 
 

@@ -1,5 +1,7 @@
 """Who may read what, and where host names lead."""
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
@@ -7,7 +9,7 @@ from dws.access.visibility import Visibility, visibility
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
 from dws.tenancy.config import ClusterConfig, quota_of
-from dws.tenancy.records import AccessKey, Bucket, Domain, Setting, extra_of, page_of
+from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy, Setting, SitePassword, extra_of, page_of
 from tests.balancer.desk import record
 
 
@@ -109,6 +111,39 @@ def test_a_new_configuration_decodes_only_the_records_that_have_changed() -> Non
     kept, moved, removed = (Domain(f"{name}.example.org", "/old/") for name in "abc")
     earlier = config_of(kept, moved, removed)
     records = [stored(kept), stored(replace(moved, prefix="/new/"), version=2)]
-    config, fresh = ClusterConfig(records, earlier=earlier), ClusterConfig(records)
+    config, fresh = earlier.updated(records, [page_of(removed)]), ClusterConfig(records)
     assert (config.checksum, config.domains) == (fresh.checksum, fresh.domains)
     assert config.domains[kept.host] is earlier.domains[kept.host]
+
+
+def test_updated_configuration_has_the_indexes_of_a_new_one(seed) -> None:
+    draw = random.Random(seed)
+    names = ["a", "b", "c"]
+
+    def drawn() -> Setting:
+        name, folder, at = draw.choice(names), draw.choice(names), draw.choice([0.0, 0.0, 5.0])
+        aliases = (f"www.{name}.test",) * draw.randrange(2)
+        return draw.choice(
+            [
+                Bucket(name, public=draw.choice([True, False]), removed_at=at),
+                Domain(f"{name}.test", f"/{folder}/", aliases=aliases, removed_at=at),
+                AccessKey(name, name + draw.choice("12"), revoked_at=at),
+                Proxy(f"{name}.test", f"/{folder}", removed_at=at),
+                SitePassword(f"/{folder}/", name, removed_at=at),
+            ]
+        )
+
+    def indexes(config: ClusterConfig) -> list[object]:
+        users = {scope: it.users for scope, it in config.passwords.items()}
+        own = "checksum records buckets keys domains domains_by_name domains_by_folder proxies has_private"
+        return [users, *(getattr(config, it) for it in own.split())]
+
+    pages, config = {}, ClusterConfig(has_keys=True)
+    for version in range(1, 300):
+        gone = draw.sample(sorted(pages), min(len(pages), draw.randrange(2)))
+        written = {it.name: it for it in (stored(drawn(), version) for _ in range(draw.randrange(3)))}
+        earlier, expected = config, indexes(ClusterConfig(pages.values(), has_keys=True))
+        pages = {name: it for name, it in pages.items() if name not in gone} | written
+        config = config.updated(written.values(), gone)
+        assert indexes(config) == indexes(ClusterConfig(pages.values(), has_keys=True))
+        assert indexes(earlier) == expected

@@ -143,7 +143,7 @@ class ConfigWatch:
         pager = Pager(self._ask_listing, List(CONFIG_PREFIX, "", LIST_MAX_ENTRIES))
         records = [] if may_skip else [record async for record in pager.records()]
         private = self._calls.directory.private
-        config = ClusterConfig(records, private, has_keys=self._has_keys, earlier=self.config)
+        config = ClusterConfig(records, private, has_keys=self._has_keys)
         if not self._is_known(config.checksum, config.private):
             for prefix, page in sorted(config.withheld.items() - self.config.withheld.items()):
                 _log.error("not serving %a, because this version of dws cannot read %a", prefix, page)

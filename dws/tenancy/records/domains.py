@@ -34,7 +34,7 @@ _PAGE_BYTES: Final = 2_560
 
 
 class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
-    """One rule of a domain. Its fields are the keys in docs/reference/rules.md, apart from the last two.
+    """One rule of a domain. Its fields are the keys in docs/reference/rules.md, apart from the last three.
 
     A request gets the first matching action, and all matching guards and headers. A node that does not know
     one of the keys cannot read the domain's record, so it never serves a domain without one of its guards.
@@ -45,6 +45,9 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
         status: The status of a `redirect` or a `block`, or 0 for 301 and 403.
         passwords: The hash of each user's password.
         no_password: True to exempt the matching requests from passwords.
+        secret_headers: The request headers that only the upstreams of `proxy` get. In a cluster with keys,
+            dws stores each value as HIDDEN, and encrypted in `sealed_headers`.
+        error_page: The digest of the proxy's error page, which `set_proxy` stores.
         upstreams: The servers of `proxy` with their hosts, which dws fills in when it stores the rule.
             `login_upstreams` are those of `forward_auth`.
     """
@@ -69,6 +72,9 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
     max_body: str | int = ""
     verify_tls: bool = True
     tls_name: str = ""
+    hash_by: str = ""
+    secret_headers: dict[str, str] = {}
+    error_page: str = ""
     # Headers.
     request_headers: dict[str, str] = {}
     remove_request_headers: tuple[str, ...] = ()
@@ -87,6 +93,7 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
 
     upstreams: tuple[ProxyUpstream, ...] = ()
     login_upstreams: tuple[ProxyUpstream, ...] = ()
+    sealed_headers: dict[str, bytes] = {}
 
     @property
     def has_action(self) -> bool:
@@ -142,6 +149,10 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     listings: bool = False
     rule_parts: tuple[int, str] | None = None
     certificate: str = ""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return self.host, *self.aliases
 
     @property
     def is_guarded(self) -> bool:
@@ -236,6 +247,7 @@ def rule_view(rule: Rule) -> dict[str, object]:
     shown = replace(
         rule, passwords=dict.fromkeys(rule.passwords, HIDDEN), upstreams=(), login_upstreams=(),
         request_headers=dict.fromkeys(rule.request_headers, HIDDEN),
+        secret_headers=dict.fromkeys(rule.secret_headers, HIDDEN), sealed_headers={},
     )  # fmt: skip
     return {"path": rule.path, **msgspec.json.decode(msgspec.json.encode(shown))}
 

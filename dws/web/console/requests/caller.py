@@ -61,7 +61,7 @@ class Caller(Struct, frozen=True):
 
     def declaration(self, record: Setting | None) -> dict[str, object]:
         """Return the JSON field with the name of the file that declares a record, if a file does."""
-        file = record and self.config.declared_by.get(page_of(record))
+        file = record and self.config.declared_by(page_of(record))
         return {"declared_by": file} if file else {}
 
     def may_see_version(self, name: str, version: int) -> bool:

@@ -119,7 +119,7 @@ def release_fact(number: int, made_at: float, *, is_preview: bool) -> Fact:
 
 
 def _versions(config: ClusterConfig, pages: Iterable[str]) -> dict[str, int]:
-    return {it: config.decoded.get(it, (ABSENT,))[0] for it in pages}
+    return {it: config.stored(it).version for it in pages}
 
 
 class Seen:
