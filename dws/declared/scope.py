@@ -11,14 +11,14 @@ from dws.declared.file import File
 from dws.declared.plan import Change
 from dws.declared.tables import blaming
 from dws.errors import NotAllowed
-from dws.routing.rules import parse_login, split_upstream
+from dws.routing.rules import parse_login
 from dws.sdk.calls import ClientCalls
 from dws.sdk.publication import files_published_by
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix
 from dws.tenancy.records import AccessKey, Domain, Rule, page_of
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
-from dws.tenancy.upstreams import parse_upstream
+from dws.tenancy.upstreams import parse_target
 from dws.tenancy.validation import checked_host
 
 
@@ -109,6 +109,6 @@ class Scope:
 
 
 def _servers_of(rule: Rule) -> Iterator[str]:
-    yield from (parse_upstream(split_upstream(it)[0]).url for it in rule.proxy)
+    yield from (parse_target(it).url for it in rule.proxy)
     if rule.forward_auth:
         yield parse_login(rule.forward_auth)[0].url

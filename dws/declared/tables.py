@@ -34,9 +34,10 @@ _MANAGED: Final = {
     "BackupSchedule": "at with_versions without_versions",
     "Bucket": "name history_since policy creator lineage closed_at object_lock lock_limits",
     "Domain": "host is_for_proxies rule_parts",
-    "Proxy": "host path upstreams request_headers response_headers sealed_headers has_error_page",
+    "Proxy": "host path upstreams request_headers response_headers sealed_headers has_error_page"
+    " base_path precedes_rules rule_number label tag error_digest",
     "Receiver": "id shown test_id sealed_for digest",
-    "Rule": "upstreams login_upstreams",
+    "Rule": "upstreams login_upstreams sealed_headers secret_headers error_page",
     "SitePassword": "prefix",
 }
 _TIMES: Final = ("created_at", "changed_at", "added_at", "set_at", "removed_at", "revoked_at")

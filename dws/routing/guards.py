@@ -65,7 +65,7 @@ def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
         guards.append(Password(PasswordSetting(scope, users), source))
     if compiled.login:
         url, target = rule.forward_auth, parse_login(rule.forward_auth)[1]
-        guards.append(Login(url, compiled.login.name, target, rule.copy_headers, rule.sign_in, source))
+        guards.append(Login(url, compiled.login.key, target, rule.copy_headers, rule.sign_in, source))
     return tuple(guards)
 
 

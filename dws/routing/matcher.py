@@ -2,7 +2,8 @@
 
 The first of these that applies is the action:
 
-    1. the first of the domain's rules that has an action, or else the domain's redirect
+    1. the first of the domain's rules that has an action, unless a proxy stands before that rule, or else the
+       domain's redirect
     2. a backend below the root, unless a rule for its paths redirects, rewrites or blocks the request
     3. a forced rule of the site
     4. the file that the URL names
@@ -57,10 +58,10 @@ from dws.routing.actions import (
     WrongMethod,
 )
 from dws.routing.guards import Block, Guard, Guards, Token
-from dws.routing.rules import CompiledRule, RuleProxy
+from dws.routing.rules import CompiledRule
 from dws.routing.table import Backend, RouteTable
 from dws.tenancy.config import DEFAULTS, top_folder
-from dws.tenancy.records import ROOT
+from dws.tenancy.records import ROOT, Proxy
 
 #: Stands for `%2F` while a rule fills in its target. Unicode reserves this character for such internal use.
 _SLASH: Final = "\ufdd0"
@@ -273,7 +274,11 @@ class _Matcher:
 
     def _domain_rule(self) -> Asking[Action | None]:
         """Return the action of the first matching rule that has one."""
-        for found, _ in self._table.rules.matching(self._visit.path, self._visit.unmet):
+        table, path = self._table, self._visit.path
+        backend = table.backend_at(path) or table.root_backend
+        for found, _ in table.rules.matching(path, self._visit.unmet):
+            if backend and backend.precedes == found.source:
+                return None
             if found.proxy:
                 return (yield from self._rule_proxy(found.proxy, found.source))
             rule, source = found.rule, found.source
@@ -296,7 +301,7 @@ class _Matcher:
         status = found.rule.status or (301 if self._visit.is_read else 308)
         return Redirect(status, redirect.location, source=found.source)
 
-    def _rule_proxy(self, proxy: RuleProxy, source: str) -> Asking[Action]:
+    def _rule_proxy(self, proxy: Proxy, source: str) -> Asking[Action]:
         """Return the action for a rule's proxy. A site's files can close its paths, but not take them."""
         visit = self._visit
         # With `..`, an upstream could take the path for one outside the rule's pattern or its own base path.

@@ -11,7 +11,7 @@ from dws.access.path_patterns import Pattern
 from dws.access.visibility import is_listable, published_at, visibility
 from dws.errors import ErrorReason
 from dws.hazards import ALLOW_LOSSES, Hazard, exposure
-from dws.routing.rules import RuleProxy, proxy_of
+from dws.routing.proxies import proxies_of
 from dws.routing.table import compile_table
 from dws.routing.validation import MAINTENANCE_STATUS, takes_all
 from dws.tenancy.config import ClusterConfig, PasswordSetting, top_folder
@@ -192,20 +192,20 @@ def _guarded_samples(domain: Domain, folders: Iterable[str]) -> set[str]:
 
 def _opened_upstreams(before: ClusterConfig, after: ClusterConfig, new: Domain) -> Iterator[tuple[str, str]]:
     """Yield each guarded path of a proxy, with an address of a changed domain that opens its upstream."""
-    if not (doors := _proxies_of(after, new)):
+    if not (doors := proxies_of(after, new)):
         return
-    earlier = _proxies_of(before, old) if (old := before.domains.get(new.host)) else []
+    earlier = proxies_of(before, old) if (old := before.domains.get(new.host)) else []
     reached = {up for door in doors for up in door.upstreams}
     for domain in (it for it in before.domains.values() if it.is_guarded):
         senders: list[Rule | Proxy] = [*domain.rules, *before.proxies.get(domain.host, ())]
         if reached.isdisjoint(up for it in senders for up in it.upstreams):
             continue
-        folders = [f"{it.path}/" for it in _proxies_of(before, domain)]
+        folders = [f"{it.path}/" for it in proxies_of(before, domain)]
         methods = {"GET"}.union(*(it.methods for it in domain.rules))
         for path, method in product(_guarded_samples(domain, folders), methods):
             rules, proxy = _reading(before, domain.host, path, method)
             if rules and isinstance(proxy, Proxy):
-                sent = _base_of(proxy) + (path.removeprefix(proxy.path) if proxy.strip_prefix else path)
+                sent = proxy.base_path + (path.removeprefix(proxy.path) if proxy.strip_prefix else path)
                 known = _open_ways(before, earlier, proxy, method, sent)
                 for way in _open_ways(after, doors, proxy, method, sent) - known:
                     yield from ((f"{domain.host}{it.path}", way) for it in rules)
@@ -215,21 +215,13 @@ def _open_ways(config: ClusterConfig, doors: list[Proxy], proxy: Proxy, method: 
     """Return the addresses at which anyone can make one of the `doors` send a path to a proxy's upstream."""
     ways = set()
     for door in (it for it in doors if set(it.upstreams) & set(proxy.upstreams)):
-        if sent.startswith(f"{_base_of(door)}/"):
-            path = door.path * door.strip_prefix + sent.removeprefix(_base_of(door))
+        if sent.startswith(f"{door.base_path}/"):
+            path = door.path * door.strip_prefix + sent.removeprefix(door.base_path)
             has_password = setting_for(config, password_prefix(config.domains[door.host], path))
-            if not has_password and _reading(config, door.host, path, method) == ([], door):
+            rules, target = _reading(config, door.host, path, method)
+            if not (has_password or rules) and isinstance(target, Proxy) and target.key == door.key:
                 ways.add(door.host + path.removesuffix("-"))
     return ways
-
-
-def _proxies_of(config: ClusterConfig, domain: Domain) -> list[Proxy]:
-    of_rules = (proxy_of(domain.host, it) for it in domain.rules if it.proxy)
-    return [*of_rules, *config.proxies.get(domain.host, ())]
-
-
-def _base_of(proxy: Proxy) -> str:
-    return proxy.base_path if isinstance(proxy, RuleProxy) else ""
 
 
 def _open_at(config: ClusterConfig, name: str) -> Iterator[str]:
@@ -258,12 +250,14 @@ def _reading(
     table = compile_table(config, host, ())
     unmet = table.rules.unmet(method, host, lambda name: ())
     rules = [it.rule for it in table.rules.guarding([path], unmet) if it.rule.restricts]
+    backend = table.backend_at(path) or (None if table.has_folder else table.root_backend)
     for found, _ in table.rules.matching(path, unmet):
+        if backend and backend.precedes == found.source:
+            break
         if found.rule.respond in _DENIALS:
             rules.append(found.rule)
         elif found.rule.has_action and found.rule.respond != MAINTENANCE_STATUS:
             return rules, found.proxy or found.rule
-    backend = table.backend_at(path) or (None if table.has_folder else table.root_backend)
     return rules, backend.proxy if backend else None
 
 

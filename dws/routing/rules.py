@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 from zlib import crc32
 
 import msgspec
@@ -23,9 +23,11 @@ from dws.primitives.units import parse_duration, parse_size
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.tenancy.proxies import checked_health_path
 from dws.tenancy.records import Domain, Proxy, ProxyUpstream, Rule
-from dws.tenancy.upstreams import Upstream, parse_upstream
+from dws.tenancy.upstreams import Upstream, parse_target, parse_upstream
 
 _URL: Final = re.compile(r"[!-~]+")
+#: What follows the host in the name of the proxy that reaches a login service.
+LOGIN: Final = "#login"
 
 
 class AddressList(Struct, frozen=True, gc=False, eq=False):
@@ -56,7 +58,7 @@ class Login(Struct, frozen=True, gc=False):
     """Ask a login service whether to admit the request.
 
     Attributes:
-        proxy: The name of the proxy that reaches the service at `url`. `target` is the path and query.
+        proxy: The key of the proxy that reaches the service at `url`. `target` is the path and query.
         copied: The lower-case names of the service's response headers that a backend gets.
         sign_in: Where a browser goes if the service answers 401, or "".
     """
@@ -83,15 +85,8 @@ def parse_login(text: str) -> tuple[Upstream, str]:
 HeaderValues = Callable[[str], Sequence[str]]
 
 
-class RuleProxy(Proxy, frozen=True):
-    """The proxy of a rule, which is never stored. `base_path` precedes the path that its upstreams get."""
-
-    tag: str = ""
-    base_path: str = ""
-
-    @property
-    def name(self) -> str:
-        return f"{self.host}{self.path}#{self.tag}"
+def rule_source(host: str, index: int, rule: Rule) -> str:
+    return f"rule {index + 1} of {host} ({rule.path})"
 
 
 class CompiledRule(Struct, frozen=True, eq=False):
@@ -103,12 +98,12 @@ class CompiledRule(Struct, frozen=True, eq=False):
     condition: int
     exceptions: tuple[Pattern, ...]
     redirect: RedirectRule | None
-    proxy: RuleProxy | None
-    login: RuleProxy | None
+    proxy: Proxy | None
+    login: Proxy | None
 
     @property
     def source(self) -> str:
-        return f"rule {self.index + 1} of {self.host} ({self.rule.path})"
+        return rule_source(self.host, self.index, self.rule)
 
     def follows(self, other: "CompiledRule") -> bool:
         return self.host == other.host and self.index > other.index
@@ -197,7 +192,8 @@ def _excepts(rule: CompiledRule, paths: Collection[str], is_lenient: bool) -> bo
 
 def _compiled(host: str, index: int, rule: Rule, condition: int) -> CompiledRule:
     redirect = forced_redirect(rule.path, rule.redirect, rule.status or 301) if rule.redirect else None
-    exceptions, proxy = tuple(map(Pattern, rule.except_paths)), proxy_of(host, rule) if rule.proxy else None
+    exceptions = tuple(map(Pattern, rule.except_paths))
+    proxy = proxy_of(host, index, rule) if rule.proxy else None
     login = login_of(host, rule) if rule.forward_auth else None
     return CompiledRule(rule, host, index, condition, exceptions, redirect, proxy, login)
 
@@ -207,34 +203,29 @@ def _pattern_of(compiled: CompiledRule) -> Pattern:
     return compiled.redirect.source if compiled.redirect else Pattern(compiled.rule.path)
 
 
-def split_upstream(text: str) -> tuple[str, str]:
-    """Return an upstream's address, and its path without a trailing slash. A socket has no such path."""
-    found = re.fullmatch(r"((?:https?://)?(?!unix:?/)[^/]+)(/.*)", text.strip(), re.IGNORECASE)
-    return (found[1], found[2].rstrip("/")) if found and not found[1].endswith(":") else (text, "")
+def address_of(rule: Rule) -> str:
+    """Return what follows the host in the name of a rule's proxy, such as `/api` for the path `/api/*`."""
+    return unquote(rule.path).removesuffix("/*").rstrip("/")
 
 
-def proxy_of(host: str, rule: Rule) -> RuleProxy:
-    """Return the proxy of a rule. It keeps its name, and so its connections, while other rules change."""
+def proxy_of(host: str, index: int, rule: Rule) -> Proxy:
+    """Return the proxy of a rule. It keeps its key, and so its connections, while other rules change."""
     matcher = msgspec.json.encode([rule.path, rule.except_paths, rule.methods, rule.match_headers])
-    addresses, paths = zip(*map(split_upstream, rule.proxy), strict=True)
-    return RuleProxy(
+    targets = list(map(parse_target, rule.proxy))
+    return Proxy(
         host, Pattern(rule.path).folder,
-        rule.upstreams or tuple(ProxyUpstream(parse_upstream(it).url) for it in addresses),
+        rule.upstreams or tuple(ProxyUpstream(it.url, group=it.group) for it in targets),
         health_path=checked_health_path(rule.health), health_body=rule.health_body,
         timeout_s=parse_duration(str(rule.timeout or PROXY_TIMEOUT_S)), strip_prefix=rule.strip_prefix,
         compress=rule.compress, body_max_bytes=parse_size(str(rule.max_body or 0)),
-        verify_tls=rule.verify_tls, tls_name=rule.tls_name, tag=f"{crc32(matcher):08x}", base_path=paths[0],
+        verify_tls=rule.verify_tls, tls_name=rule.tls_name, base_path=targets[0].base_path,
+        hash_by=rule.hash_by, request_headers=dict(rule.secret_headers), sealed_headers=rule.sealed_headers,
+        has_error_page=bool(rule.error_page), error_digest=rule.error_page,
+        rule_number=index + 1, label=address_of(rule), tag=f"{crc32(matcher):08x}",
     )  # fmt: skip
 
 
-def login_of(host: str, rule: Rule) -> RuleProxy:
+def login_of(host: str, rule: Rule) -> Proxy:
     """Return the proxy that reaches a rule's login service. Rules with the same service share it."""
     upstreams = rule.login_upstreams or (ProxyUpstream(parse_login(rule.forward_auth)[0].url),)
-    return RuleProxy(host, "", upstreams, tag=f"login-{crc32(msgspec.json.encode(upstreams)):08x}")
-
-
-def rule_proxies(domains: Iterable[Domain]) -> list[RuleProxy]:
-    """Return the proxies that the rules of these domains need."""
-    rules = [(domain.host, it) for domain in domains for it in domain.rules]
-    logins = [login_of(host, it) for host, it in rules if it.forward_auth]
-    return [*(proxy_of(host, it) for host, it in rules if it.proxy), *logins]
+    return Proxy(host, "", upstreams, label=LOGIN, tag=f"login-{crc32(msgspec.json.encode(upstreams)):08x}")

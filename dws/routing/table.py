@@ -15,7 +15,8 @@ from msgspec import Struct
 
 from dws.access.password_settings import Settings
 from dws.protocol.urls import is_content, is_reserved
-from dws.routing.rules import NO_DOMAIN_RULES, RuleSet
+from dws.routing.proxies import preceded_rule
+from dws.routing.rules import NO_DOMAIN_RULES, RuleSet, rule_source
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.previews import PreviewHost, parse_preview_host
 from dws.tenancy.records import Domain, Proxy
@@ -37,12 +38,14 @@ class Backend(Struct, frozen=True, gc=False):
         proxy: The record from `dws proxy add`, or None for the processes of `dws serve`.
         may_be_proxy: False for a known Python app.
         is_dormant: True if the prefix is still reserved, but its app has been down for long.
+        precedes: The source of the domain's rule that would hide the proxy, and that the proxy stands before.
     """
 
     prefix: str
     proxy: Proxy | None = None
     may_be_proxy: bool = True
     is_dormant: bool = False
+    precedes: str = ""
 
     @property
     def source(self) -> str:
@@ -137,8 +140,9 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
     # All releases of a site share its proxies. A proxy takes the place of an app with the same prefix.
     owner = preview.domain if preview else domain
     for proxy in config.proxies.get(owner.host, ()) if owner else ():
-        prefix = f"{root}{proxy.path}/"
-        by_prefix[prefix] = Backend(prefix, proxy)
+        prefix, own = f"{root}{proxy.path}/", config.domains[proxy.host]
+        source = "" if (at := preceded_rule(own, proxy)) is None else rule_source(own.host, at, own.rules[at])
+        by_prefix[prefix] = Backend(prefix, proxy, precedes=source)
     root_backend = by_prefix.pop(f"{root}/", None)
     backends = tuple(sorted(by_prefix.values(), key=lambda it: len(it.prefix), reverse=True))
 

@@ -14,8 +14,7 @@ from dws.access.site_rules import REDIRECTS, SERVER_HEADERS, forced_redirect, pa
 from dws.access.visitors import Networks, parse_rate
 from dws.errors import BadRequest, Refused
 from dws.primitives.units import parse_duration, parse_size
-from dws.protocol.limits import PROXIES_MAX
-from dws.routing.rules import parse_login, proxy_of, rule_proxies, split_upstream
+from dws.routing.rules import parse_login, proxy_of
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import checked_hashes, overlap
 from dws.tenancy.proxies import (
@@ -45,6 +44,7 @@ _MATCHERS: Final = ("path", "except_paths", "methods", "match_headers")
 _ACTIONS: Final = ("respond", "redirect", "proxy")
 _PROXY_KEYS: Final = (
     "health", "health_body", "strip_prefix", "timeout", "compress", "max_body", "verify_tls", "tls_name",
+    "hash_by", "secret_headers", "error_page",
 )  # fmt: skip
 #: The keys that have an effect only together with one of some other keys.
 _NEEDS: Final = {
@@ -148,14 +148,6 @@ def _checked_conditions(headers: Mapping[str, str]) -> dict[str, str]:
     return {name: value.lower() if name == "host" else value for name, value in lowered.items()}
 
 
-def _check_upstream_paths(upstreams: Sequence[str]) -> None:
-    first, *others = {split_upstream(it)[1] for it in upstreams}
-    if others:
-        raise ValueError("the upstreams have different paths; give all of them the same path")
-    if not re.fullmatch(r"(/[\w.~%!$&'()+,;=@-][\w.~%!$&'()+,;=@:-]*)*", first, re.ASCII):
-        raise ValueError(f"{first[:80]!r} must be a plain path such as /v1, which precedes the request's")
-
-
 def _check_status(status: int) -> None:
     if not 200 <= status <= 599 or 300 <= status < 400:
         raise ValueError(f"expected 200 to 299 or 400 to 599, got {status}; for a redirect, use `redirect`")
@@ -230,12 +222,12 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
     "except_paths": _check_paths,
     "methods": _checked_methods,
     "match_headers": _checked_conditions,
-    "proxy": _check_upstream_paths,
     "respond": _check_status,
     "health": checked_health_path,
     "timeout": _check_timeout,
     "max_body": _check_size,
     "request_headers": lambda it: checked_headers(it, has_placeholders=True),
+    "secret_headers": lambda it: checked_headers(it, has_placeholders=True),
     "remove_request_headers": _checked_removals,
     "response_headers": _checked_response_headers,
     "allow": _check_networks,
@@ -319,10 +311,6 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
     if domain != old:
         check_names_free(config, domain)
         split_domain(domain)
-        if rule_proxies([domain]):
-            of_rules = rule_proxies((config.domains | {domain.host: domain}).values())
-            if (count := len(of_rules) + sum(map(len, config.proxies.values()))) > PROXIES_MAX:
-                raise Refused(f"the cluster would have {count} proxies (limit: {PROXIES_MAX}); remove some")
     return domain
 
 
@@ -350,8 +338,9 @@ def _with_hosts(host: str, index: int, rule: Rule, earlier: Sequence[Rule], ids:
     with blaming(index, "on" if rule.on else "forward_auth"):
         logins = assigned([parse_login(rule.forward_auth)[0].url]) if rule.forward_auth else ()
     with blaming(index, "proxy"):
-        upstreams = assigned([split_upstream(it)[0] for it in rule.proxy])
+        upstreams = assigned(rule.proxy)
         rule = replace(rule, upstreams=upstreams, login_upstreams=logins)
         if rule.proxy:
-            checked_proxy(proxy_of(host, rule))
+            checked = checked_proxy(proxy_of(host, index, rule))
+            rule = replace(rule, hash_by=checked.hash_by)
     return rule

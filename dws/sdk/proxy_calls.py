@@ -24,7 +24,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import shown_prefix
 from dws.tenancy.proxies import HeaderRules, domain_for
 from dws.tenancy.proxy_health import ProxyInfo, proxy_info
-from dws.tenancy.records import DOMAINS, PROXIES, Proxy, ProxyUpstream, Setting, page_of
+from dws.tenancy.records import Proxy, ProxyUpstream, Setting, page_of
 from dws.tenancy.records.proxies import HIDDEN
 from dws.tenancy.upstreams import Upstream
 
@@ -229,8 +229,7 @@ class ProxyCalls(SiteCalls):
 
     async def proxies(self) -> list[ProxyInfo]:
         """Return all proxies by name, with their health and traffic. `sites` says if counts are missing."""
-        config = ClusterConfig(await self.internal.records(DOMAINS) + await self.internal.records(PROXIES))
-        return await self._proxy_infos(config, "/")
+        return await self._proxy_infos(await self.internal.config(), "/")
 
     async def _stored(self) -> _Stored:
         return _Stored(await self.internal.records(CONFIG_PREFIX))

@@ -26,11 +26,12 @@ from dws.protocol.names import (
 )
 from dws.protocol.releases import Release, SiteState, read_state, state_name
 from dws.protocol.traffic import DAY_S, DAYS, INTERVAL_S, INTERVALS, TrafficInterval, by_period, traffic_query
+from dws.routing.proxies import all_proxies, with_rule_headers
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.proxy_health import ProxyInfo, proxy_infos
-from dws.tenancy.records import BUCKETS, DOMAINS, PROXIES
+from dws.tenancy.records import BUCKETS
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.redirects import redirects_of
 
@@ -91,8 +92,7 @@ class SiteCalls(ClientCalls):
     async def sites(self, prefix: str = "/") -> SiteListing:
         """Return the sites at or below `prefix`, with their domains, active releases, sizes and traffic."""
         prefix = f"{checked_site(prefix)}/"
-        pages = [it for kind in (DOMAINS, PROXIES, BUCKETS) for it in await self.internal.records(kind)]
-        return await self._sites_in(prefix, ClusterConfig(pages))
+        return await self._sites_in(prefix, await self.internal.config())
 
     async def _sites_in(self, prefix: str, config: ClusterConfig) -> SiteListing:
         warnings: list[str] = []
@@ -136,12 +136,15 @@ class SiteCalls(ClientCalls):
 
     async def _proxy_infos(self, config: ClusterConfig, prefix: str) -> list[ProxyInfo]:
         """Return the proxies whose domain's folder is at or below `prefix`. No folder counts as `/`."""
-        hosts = {it for it in config.proxies if (config.domains[it].prefix or "/").startswith(prefix)}
-        if not hosts:
+        proxies = [
+            with_rule_headers(config, it)
+            for it in all_proxies(config)
+            if (config.domains[it.host].prefix or "/").startswith(prefix)
+        ]
+        if not proxies:
             return []
         totals = (await self._traffic(config, DOMAIN_SCOPES, [])).totals
-        infos = proxy_infos(config, await self.status(), totals)
-        return [it for it in infos if it.proxy.host in hosts]
+        return proxy_infos(proxies, await self.status(), totals)
 
     async def site_traffic(self, site: str) -> TrafficReport:
         """Return the requests for a site and the bytes sent, by day and in intervals of five minutes."""

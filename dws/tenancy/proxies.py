@@ -18,18 +18,21 @@ from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, MIB, PROX
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.names import setting_error
 from dws.protocol.urls import normalize_path
+from dws.tenancy.app_groups import checked_hash_by
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.passwords import checked_prefix, overlap, password_prefix
 from dws.tenancy.records import DOCUMENT, DOMAINS, Domain, Proxy, ProxyUpstream, extra_of
 from dws.tenancy.records.proxies import domain_scope
 from dws.tenancy.redirects import HOPS_MAX
-from dws.tenancy.upstreams import Upstream, parse_upstream, why_forbidden
+from dws.tenancy.upstreams import Upstream, parse_target, why_forbidden
 from dws.tenancy.validation import checked_host
 from patterns.address import is_ipv6
 
 HeaderRules = Mapping[str, str | None]
 
 TIMEOUT_MAX_S: Final = 7 * 86_400
+#: The `hash_by` that stands for the visitor's IP address.
+BY_ADDRESS: Final = "ip"
 #: What the headers of a domain's rules may refer to.
 PLACEHOLDERS: Final = ("{client_ip}", "{host}", "{scheme}")
 #: The page names of the proxy's record and of its passwords contain this name, and must stay valid.
@@ -76,6 +79,7 @@ def checked_proxy(proxy: Proxy) -> Proxy:
         raise BadRequest("a proxy needs at least one upstream; `dws proxy rm` removes the whole proxy")
     if len(upstreams) > UPSTREAMS_MAX:
         raise BadRequest(f"{proxy.name} would have {len(upstreams)} upstreams (limit: {UPSTREAMS_MAX})")
+    proxy = replace(proxy, hash_by=_checked_hash_by(proxy.hash_by, upstreams))
     if not proxy.request_headers.get("host", "unchanged"):
         raise BadRequest("every request needs a Host header: you can set it, but not remove it")
     if not proxy.health_body.isprintable():
@@ -84,12 +88,31 @@ def checked_proxy(proxy: Proxy) -> Proxy:
         proxy = replace(proxy, health_path="/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
     health_path, tls_name = checked_health_path(proxy.health_path), _checked_tls_name(proxy)
     proxy = replace(proxy, upstreams=upstreams, health_path=health_path, tls_name=tls_name)
-    if (size_bytes := len(extra_of(proxy)[DOCUMENT].encode())) > _DOCUMENT_MAX_BYTES:
+    size_bytes = len(extra_of(proxy)[DOCUMENT].encode())
+    if size_bytes > _DOCUMENT_MAX_BYTES and not proxy.rule_number:
         raise BadRequest(
             f"the settings of {proxy.name} take {size_bytes:,} bytes (limit: {_DOCUMENT_MAX_BYTES:,}); use"
             " fewer or shorter headers and upstreams"
         )
     return proxy
+
+
+def _checked_hash_by(text: str, upstreams: Sequence[ProxyUpstream]) -> str:
+    groups, word = {it.group for it in upstreams}, text.strip().lower()
+    if "" in groups and len(groups) > 1:
+        raise BadRequest("only some upstreams have a group; write each one as GROUP=ADDRESS")
+    if any(groups) and not word:
+        raise BadRequest("groups need --hash-by, which says where a request names its account")
+    try:
+        return word if word in ("", BY_ADDRESS) else checked_hash_by(text)
+    except ValueError as error:
+        raise BadRequest(f"invalid --hash-by: {error}; {BY_ADDRESS} is the visitor's address") from None
+
+
+def upstream_texts(proxy: Proxy) -> list[str]:
+    """Return a proxy's upstreams as people write them, without their hosts."""
+    urls = (f"{it.group}={it.url}" if it.group else it.url for it in proxy.upstreams)
+    return [url + proxy.base_path for url in dict.fromkeys(urls)]
 
 
 def _checked_tls_name(proxy: Proxy) -> str:
@@ -156,9 +179,11 @@ def check_error_page(content: bytes) -> None:
 def checked_upstreams(texts: Sequence[str], host: str) -> list[Upstream]:
     """Parse the upstreams for a proxy on the domain `host`. Gateways check the names that they resolve."""
     try:
-        upstreams = [parse_upstream(text) for text in _listed(texts)]
+        upstreams = [parse_target(text) for text in _listed(texts)]
     except ValueError as error:
         raise BadRequest(str(error)) from None
+    if len({it.base_path for it in upstreams}) > 1:
+        raise BadRequest("the upstreams have different paths; give all of them the same path")
     for upstream in upstreams:
         if upstream.host.removesuffix(".") == host and upstream.port in (80, 443):
             advice = "give the application's own address, such as localhost:3000"
@@ -210,6 +235,7 @@ def pinned(
         kept = [it for it in earlier if it.url == upstream.url]
         kept = kept or [replace(it, url=upstream.url) for it in earlier if it.host_id and upstream.is_local]
         if kept and not on:
+            kept = [replace(it, group=upstream.group) for it in kept]
             # A reinstalled host has a new id, and a host that is down is not listed.
             found += dict.fromkeys(replace(it, host_id=ids.get(it.host_name, it.host_id)) for it in kept)
             continue
@@ -219,7 +245,7 @@ def pinned(
             raise Refused(f"{upstream.url} means something else on each host, so {advice}; {hosts}")
         if unknown := [name for name in names if name not in ids]:
             raise Refused(f"there is no host named {unknown[0][:80]!r} with a gateway; {hosts}")
-        found += [ProxyUpstream(upstream.url, ids[it], it) for it in names] or [ProxyUpstream(upstream.url)]
+        found += (ProxyUpstream(upstream.url, ids.get(it, ""), it, upstream.group) for it in names or [""])
     return tuple(found)
 
 
@@ -235,6 +261,8 @@ def describe_options(proxy: Proxy) -> list[str]:
     limit_mib, rest = divmod(proxy.body_max_bytes, MIB)
     limit = f"{proxy.body_max_bytes:,} bytes" if rest else f"{limit_mib:,} MiB"
     options = {
+        f"sends to the path {proxy.base_path}": proxy.base_path,
+        f"hashes by {proxy.hash_by}": proxy.hash_by,
         f"health check {proxy.health_path}": proxy.health_path,
         f"expects {proxy.health_body!r}": proxy.health_body,
         f"timeout {timeout}": proxy.timeout_s != Proxy(proxy.host).timeout_s,
@@ -255,9 +283,9 @@ def describe_options(proxy: Proxy) -> list[str]:
 def check_names_free(config: ClusterConfig, domain: Domain) -> None:
     """Raise Refused if the host name or an alias of a domain belongs to another domain."""
     for name in (domain.host, *domain.aliases):
-        for other in config.domains.values():
-            if other.host != domain.host and name in other.aliases:
-                raise Refused(f"{name} is an alias of {other.host}; use that name, or first remove the alias")
+        other = config.domains_by_name.get(name, domain)
+        if other.host not in (domain.host, name):
+            raise Refused(f"{name} is an alias of {other.host}; use that name, or first remove the alias")
         if name != domain.host and name in config.domains:
             advice = f"first run `dws domain rm {shlex.quote(name)}`"
             raise Refused(f"{name} cannot be an alias, because it is a domain; {advice}")

@@ -10,7 +10,6 @@ from typing import Final
 from msgspec import Struct
 
 from dws.protocol.messages import ALIVE, DOWN, FORBIDDEN, UNKNOWN, UP, ClusterStatus, UpstreamReport
-from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Proxy, ProxyUpstream, view_of
 
 #: If gateways disagree, the first of these states counts.
@@ -31,8 +30,8 @@ class UpstreamInfo(Struct, frozen=True):
 
     @property
     def document(self) -> dict[str, object]:
-        host = self.upstream.host_name or None
-        return {"url": self.upstream.url, "host": host, "state": self.state, "text": self.text}
+        url, host, group = self.upstream.url, self.upstream.host_name or None, self.upstream.group or None
+        return {"url": url, "host": host, "group": group, "state": self.state, "text": self.text}
 
 
 class ProxyInfo(Struct, frozen=True):
@@ -82,15 +81,14 @@ class ProxyInfo(Struct, frozen=True):
 
 
 def proxy_infos(
-    config: ClusterConfig, status: ClusterStatus, traffic: Iterable[tuple[str, int, int]] = ()
+    proxies: Iterable[Proxy], status: ClusterStatus, traffic: Iterable[tuple[str, int, int]] = ()
 ) -> list[ProxyInfo]:
-    """Return the proxies in force, by name. `traffic` has the web servers' totals for each site."""
+    """Return proxies with their health. `traffic` has the web servers' totals for each site."""
     requests: Counter[str] = Counter()
     sent_bytes: Counter[str] = Counter()
     for site, count, sent in traffic:
         requests[site] += count
         sent_bytes[site] += sent
-    proxies = sorted((it for each in config.proxies.values() for it in each), key=lambda it: it.name)
     return [proxy_info(it, status, requests[it.scope], sent_bytes[it.scope]) for it in proxies]
 
 

@@ -8,8 +8,10 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.protocol.addresses import is_loopback, is_wildcard
+from dws.tenancy.app_groups import checked_group
 from patterns.address import bracketed
 
 UNIX: Final = "unix"
@@ -20,19 +22,22 @@ _HOST_MAX_CHARS: Final = 253
 _METADATA: Final = frozenset(map(ip_address, ("fd00:ec2::254", "100.100.100.200")))
 #: Docker and Podman resolve these names to the machine that runs the container.
 _LOCAL_SUFFIXES: Final = (".localhost", ".docker.internal", ".containers.internal")
+_BASE_PATH: Final = re.compile(r"(/[\w.~%!$&'()+,;=@-][\w.~%!$&'()+,;=@:-]*)*", re.ASCII)
 
 
 class Upstream(Struct, frozen=True):
     """An HTTP server. With `strip_prefix`, it does not see the app's prefix.
 
     `authority` is HOST[:PORT], or the path of a socket if `scheme` is UNIX. `tls_name` replaces HOST as the
-    name by which an HTTPS server is requested and verified.
+    name by which an HTTPS server is requested and verified. `group` and `base_path` are as in the records.
     """
 
     scheme: str
     authority: str
     strip_prefix: bool = False
     tls_name: str = ""
+    group: str = ""
+    base_path: str = ""
 
     @property
     def url(self) -> str:
@@ -60,6 +65,21 @@ class Upstream(Struct, frozen=True):
         host = self.host
         is_one_label = "." not in host and ":" not in host
         return is_one_label or host.endswith(_LOCAL_SUFFIXES) or is_loopback(host) or is_wildcard(host)
+
+
+def parse_target(text: str) -> Upstream:
+    """Parse an upstream that may start with `GROUP=`, and may end with a path. Raises ValueError."""
+    group, address, path = "", text.strip(), ""
+    if grouped := re.fullmatch(r"([^=/:]*)=(.*)", address):
+        group, address = checked_group(grouped[1]), grouped[2].strip()
+    # A socket has no such path.
+    found = re.fullmatch(r"((?:https?://)?(?!unix:?/)[^/]+)(/.*)", address, re.IGNORECASE)
+    if found and not found[1].endswith(":"):
+        address, path = found[1], found[2].rstrip("/")
+    upstream = parse_upstream(address)
+    if not _BASE_PATH.fullmatch(path):
+        raise ValueError(f"{path[:80]!r} must be a plain path such as /v1, which precedes the request's")
+    return replace(upstream, group=group, base_path=path)
 
 
 def parse_upstream(text: str, strip_prefix: bool = False, tls_name: str = "") -> Upstream:
@@ -90,10 +110,7 @@ def parse_upstream(text: str, strip_prefix: bool = False, tls_name: str = "") ->
         raise invalid
     upstream = Upstream(scheme, bracketed(host) + (f":{port}" if port else ""), strip_prefix, tls_name)
     if url.path not in ("", "/") or url.query or url.fragment:
-        raise ValueError(
-            f"the upstream {text[:200]!r} must not have a path or query: use {upstream.url}. It receives the"
-            " visitor's path, or with --strip-prefix only the part after the prefix"
-        )
+        raise ValueError(f"the upstream {text[:200]!r} must not have a path or query: use {upstream.url}")
     return upstream
 
 

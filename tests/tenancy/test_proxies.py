@@ -51,7 +51,7 @@ def test_invalid_name_is_refused(text):
         ("[fe80::1]:80", "link-local"),
         ("https://git.test", "the proxy itself"),
         ("GIT.test.:80", "the proxy itself"),
-        ("localhost:3000/api", "must not have a path"),
+        ("localhost:3000/api?a=1", "must be a plain path"),
     ],
 )
 def test_unusable_upstream_is_refused(text, reason):

@@ -6,8 +6,7 @@ import pytest
 
 from dws.protocol.messages import FrontEndStatus, ProxyReport, UpstreamReport
 from dws.tenancy.proxy_health import proxy_info, proxy_infos
-from dws.tenancy.records import Domain, Proxy, ProxyUpstream
-from tests.tenancy.test_config import config_of
+from dws.tenancy.records import Proxy, ProxyUpstream
 
 PROXY = Proxy("git.test", "", (ProxyUpstream("http://a:1"), ProxyUpstream("http://b:1")), changed_at=2.0)
 
@@ -53,7 +52,6 @@ def test_text_names_the_gateways_only_if_they_disagree():
 
 
 def test_traffic_of_all_web_servers_is_added_up():
-    config = config_of(PROXY, Domain("git.test", is_for_proxies=True), Proxy("no-domain.test"))
     traffic = [(PROXY.scope, 1, 10), (PROXY.scope, 2, 20), (f"{PROXY.scope}api/", 4, 40)]
-    [info] = proxy_infos(config, status_of(), traffic)
+    [info] = proxy_infos([PROXY], status_of(), traffic)
     assert (info.document["requests"], info.document["sent_bytes"]) == (3, 30)

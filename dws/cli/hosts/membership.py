@@ -33,9 +33,7 @@ from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.addresses import is_loopback, split_list
 from dws.protocol.urls import HOSTS_REPORT
-from dws.routing.rules import rule_proxies
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records.proxies import PROXIES, Proxy
+from dws.routing.proxies import all_relayed
 
 _RENUMBER_TIMEOUT_S: Final = 20.0
 _POLL_S: Final = 1.0
@@ -225,7 +223,7 @@ def _begin(store: RosterStore, name: str, force: bool, fewer_copies: bool) -> No
         return leaving
 
     before = store.read()
-    proxies = ClusterConfig(store.client.list(PROXIES)).in_use(Proxy) + rule_proxies(store.client.domains())
+    proxies = all_relayed(store.client.internal.config())
     stranded = stranded_proxies(proxies, before, _named(before, name))
     after = store.change(edit)
     if is_silent:

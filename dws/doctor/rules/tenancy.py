@@ -26,12 +26,13 @@ from dws.protocol.messages import DOWN, FORBIDDEN, ClusterStatus, Record, SpaceU
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
 from dws.protocol.urls import is_rules_file
-from dws.routing.rules import RuleProxy, rule_proxies
+from dws.routing.proxies import all_relayed
+from dws.routing.rules import LOGIN
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import history_of
-from dws.tenancy.proxy_health import ProxyInfo, UpstreamInfo, proxy_info, proxy_infos
+from dws.tenancy.proxy_health import ProxyInfo, UpstreamInfo, proxy_infos
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy
 from dws.tenancy.space import breakdown_text, quota_remedy
 
@@ -288,8 +289,7 @@ def app_bucket_findings(
 
 def proxy_findings(config: ClusterConfig, status: ClusterStatus) -> Iterator[Finding]:
     """Yield a problem for each proxy that some gateway cannot serve, and notices for lesser faults."""
-    of_rules = (proxy_info(it, status) for it in rule_proxies(config.domains.values()))
-    for info in (*proxy_infos(config, status), *{it.name: it for it in of_rules}.values()):
+    for info in proxy_infos(all_relayed(config), status):
         if failing := [it for it in info.upstreams if it.state in (DOWN, FORBIDDEN)]:
             yield _unhealthy(info, failing)
     for proxy in config.in_use(Proxy):
@@ -303,7 +303,7 @@ def proxy_findings(config: ClusterConfig, status: ClusterStatus) -> Iterator[Fin
 def _unhealthy(info: ProxyInfo, failing: list[UpstreamInfo]) -> Finding:
     causes = "; ".join(f"{it.upstream.label} ({it.text or it.state})" for it in failing)
     change = f"dws proxy set {shlex.quote(info.name)} UPSTREAM"
-    if isinstance(info.proxy, RuleProxy):
+    if info.proxy.label.startswith(LOGIN):
         change = f"change the rule of {info.proxy.host}, and run `dws apply`"
     if all(it.state == FORBIDDEN for it in failing):
         remedy = f"dws refuses that address, so give the application's own: {change}"

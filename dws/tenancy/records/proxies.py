@@ -1,4 +1,4 @@
-"""The record of a proxy."""
+"""The records of a proxy and of an error page."""
 
 from typing import Annotated, Final
 
@@ -14,6 +14,8 @@ PROXIES: Final = f"{CONFIG_PREFIX}proxies/"
 DOMAIN_SCOPES: Final = f"{RESERVED_PREFIX}domains/"
 #: Stands for the value of a request header, which may be a secret.
 HIDDEN: Final = "(hidden)"
+_ERROR_PAGES: Final = f"{CONFIG_PREFIX}error-pages/"
+_INTERNAL: Final = ("sealed_headers", "precedes_rules", "label", "tag", "error_digest")
 
 
 def domain_scope(host: str, path: str = "") -> str:
@@ -28,19 +30,24 @@ class ProxyUpstream(Struct, frozen=True, omit_defaults=True):
         url: Its address, such as `http://127.0.0.1:3000` or `unix:///run/app.sock`.
         host_id: The only host that connects to this address, or "" if every gateway does.
         host_name: That host's name when the upstream was added.
+        group: The group whose accounts it serves, or "" if the proxy has no groups.
     """
 
     url: str
     host_id: str = ""
     host_name: str = ""
+    group: str = ""
 
     @property
     def label(self) -> str:
-        return f"{self.url} on {self.host_name}" if self.host_id else self.url
+        url = f"{self.group}={self.url}" if self.group else self.url
+        return f"{url} on {self.host_name}" if self.host_id else url
 
 
 class Proxy(Struct, frozen=True, omit_defaults=True):
-    """A part of a domain that HTTP servers answer. The content of its page is its error page.
+    """A part of a domain that HTTP servers answer.
+
+    It is stored either in a rule of its domain, or in a page of its own, whose content is its error page.
 
     Attributes:
         host: The name of a domain. The proxy has no effect without that domain.
@@ -55,6 +62,13 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
         verify_tls: False if an `https://` upstream may present any certificate.
         tls_name: The name by which `https://` upstreams are requested and verified, or "" for their own.
         changed_at: The time of the last change. Gateways name it in their reports.
+        base_path: What precedes the path that the upstreams get.
+        hash_by: What selects a request's upstream or group, such as `cookie:session`, or "".
+        precedes_rules: True if it stands before the first of its domain's actions that would hide it.
+        rule_number: The position of the rule that stores it, from 1, or 0 if it has its own page.
+        label: What follows the host in its name, if that is not its path.
+        tag: Tells it apart from other rules with the same path, whatever their positions.
+        error_digest: The digest by which its rule refers to its error page.
     """
 
     host: str
@@ -75,30 +89,52 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
     sealed_headers: dict[str, bytes] = {}
     tls_name: str = ""
     health_body: str = ""
+    base_path: str = ""
+    hash_by: str = ""
+    precedes_rules: bool = False
+    # These follow from the domain, and are never stored in the proxy's page.
+    rule_number: int = 0
+    label: str = ""
+    tag: str = ""
+    error_digest: str = ""
 
     @property
     def name(self) -> str:
-        """The proxy's name in commands, such as `shop.example.org/api`."""
-        return self.host + self.path
+        """Its address, such as `shop.example.org/api`. The second proxy of an address ends with `#2`."""
+        return self.host + (self.label or self.path)
 
     @property
-    def base_path(self) -> str:
-        """What precedes the path that the upstreams get. Only the proxy of a rule can have one."""
-        return ""
+    def key(self) -> str:
+        """Identifies it within and between gateways. Unlike the name, this does not depend on other rules."""
+        return f"{self.host}{self.path}#{self.tag}" if self.tag else self.host + self.path
 
     @property
     def scope(self) -> str:
         """The prefix under which its traffic is counted."""
-        return domain_scope(self.host, self.path)
+        return domain_scope(self.name)
+
+    @property
+    def error_page_name(self) -> str:
+        """The name of the page whose content is its error page."""
+        digest = self.error_digest
+        return ERROR_PAGE_KIND.page_of(ErrorPage(self.host, digest)) if digest else PROXY_KIND.page_of(self)
 
     def removed(self, at: float) -> "Proxy":
         """Return the record that marks this proxy's removal. It keeps no header values."""
         return Proxy(self.host, self.path, removed_at=at)
 
 
+class ErrorPage(Struct, frozen=True, omit_defaults=True):
+    """The record of a page whose content is the error page of some of a domain's rules."""
+
+    host: str
+    digest: str
+    removed_at: float = 0.0
+
+
 def _view(proxy: Proxy) -> dict[str, object]:
     hidden = {name: value and HIDDEN for name, value in proxy.request_headers.items()}
-    view = {name: value for name, value in default_view(proxy).items() if name != "sealed_headers"}
+    view = {name: value for name, value in default_view(proxy).items() if name not in _INTERNAL}
     return {"name": proxy.name, **view, "request_headers": hidden}
 
 
@@ -112,12 +148,23 @@ PROXY_KIND: Final[RecordKind[Proxy]] = declare(
     RecordKind(
         prefix=PROXIES,
         record_type=Proxy,
-        page=lambda it: f"{PROXIES}{it.name}/proxy",
+        page=lambda it: f"{PROXIES}{it.host}{it.path}/proxy",
         effect=Effect.PUBLISHES,
         is_disposable=True,
         describe=lambda it: f"record of the proxy {it.name!r}",
         view=_view,
         subject="proxy",
         reversals=_reversals,
+    )
+)
+ERROR_PAGE_KIND: Final[RecordKind[ErrorPage]] = declare(
+    RecordKind(
+        prefix=_ERROR_PAGES,
+        record_type=ErrorPage,
+        page=lambda it: f"{_ERROR_PAGES}{it.host}/{it.digest}",
+        effect=Effect.NONE,
+        is_disposable=True,
+        describe=lambda it: f"error page of the domain {it.host!r}",
+        view=lambda it: {"host": it.host},
     )
 )

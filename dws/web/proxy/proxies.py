@@ -18,11 +18,12 @@ from dws.host.roster import DISKS_OFFSET, Roster
 from dws.primitives.cache import Section
 from dws.protocol.limits import KIB, PROXIES_MAX
 from dws.protocol.messages import ProxyReport
-from dws.routing.rules import Login, rule_proxies
+from dws.routing.proxies import all_relayed
+from dws.routing.rules import Login
 from dws.runtime.endpoints import BEATS_OFFSET
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Proxy, ProxyUpstream, page_of
+from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream, why_forbidden
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
@@ -87,7 +88,7 @@ class Connector:
         if (host := self._roster.host(upstream.host_id)) is None:
             remedy = f"run `dws proxy set {proxy.name} URL`" if type(proxy) is Proxy else "change `on`"
             raise NotConnected(f"its host is no longer in the cluster; {remedy}")
-        return await self._host_link().connect(host, proxy.name, upstream.url)
+        return await self._host_link().connect(host, proxy.key, upstream.url)
 
     def tick(self, records: Iterable[Proxy], *, serves_hosts: bool) -> None:
         """Listen for other hosts while there are some, and an upstream belongs to this host."""
@@ -217,8 +218,7 @@ class Proxies:
     def configure(self, config: ClusterConfig) -> None:
         self._config = config
         self._records.clear()
-        self._records |= {it.name: self._unsealed(it) for each in config.proxies.values() for it in each}
-        self._records |= {it.name: it for it in rule_proxies(config.domains.values())}
+        self._records |= {it.key: self._unsealed(it) for it in all_relayed(config)}
         for name, entry in list(self._entries.items()):
             if (record := self._records.get(name)) is None:
                 self._load_error_page(entry, None)
@@ -243,7 +243,7 @@ class Proxies:
 
     def streaks(self) -> dict[str, tuple[Streak, ...]]:
         """Return the results of each proxy's requests, with the upstreams in the order of `reports`."""
-        return {name: it.relay.streaks() for name, it in self._entries.items()}
+        return {it.relay.proxy.name: it.relay.streaks() for it in self._entries.values()}
 
     def announce(self, exchange: Exchange, name: str) -> None:
         """Give a proxy's response headers to any response that dws itself will send to this request."""
@@ -350,8 +350,8 @@ class Proxies:
         return replace(proxy, request_headers=proxy.request_headers | values, sealed_headers={})
 
     def _entry(self, record: Proxy) -> _Entry:
-        if (entry := self._entries.get(record.name)) is None:
-            entry = self._entries[record.name] = _Entry(Relay(record, self._connector.connect))
+        if (entry := self._entries.get(record.key)) is None:
+            entry = self._entries[record.key] = _Entry(Relay(record, self._connector.connect))
             self._load_error_page(entry, record)
         return entry
 
@@ -370,7 +370,7 @@ class Proxies:
         if entry.loading is not None:
             entry.loading.cancel()
         if record is not None and record.has_error_page:
-            entry.loading = self._link.loop.create_task(load(page_of(record)))
+            entry.loading = self._link.loop.create_task(load(record.error_page_name))
         else:
             entry.error_page = b""
 

@@ -6,11 +6,9 @@ from msgspec.structs import replace
 from dws.doctor.alerts.watching.notifier import Tracker
 from dws.doctor.rules.tenancy import proxy_findings
 from dws.protocol.messages import FrontEndStatus, ProxyReport, UpstreamReport
-from dws.routing.rules import rule_proxies
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Domain, Proxy, ProxyUpstream, Rule, page_of
+from dws.tenancy.records import Domain, Proxy, ProxyUpstream, Rule
 from tests.doctor.rules.test_cluster import status
-from tests.tenancy.test_config import config_of
+from tests.tenancy.test_config import config_of, stored
 
 UPSTREAMS = (ProxyUpstream("http://127.0.0.1:3000", "id", "one"), ProxyUpstream("http://10.0.0.7:80"))
 PROXY = Proxy("git.test", "/api", UPSTREAMS, changed_at=5.0)
@@ -23,8 +21,7 @@ def gateway(name, states, text="connection refused", changed_at=PROXY.changed_at
 
 
 def findings(*gateways, proxy=PROXY, has_domain=True):
-    config = ClusterConfig()
-    config.records, config.proxies = {page_of(proxy): proxy}, {proxy.host: [proxy]} if has_domain else {}
+    config = config_of(proxy, *[Domain(proxy.host, is_for_proxies=True)] * has_domain)
     return list(proxy_findings(config, status(front_ends=list(gateways))))
 
 
@@ -46,12 +43,12 @@ def test_proxy_is_a_problem_if_a_gateway_has_no_healthy_upstream(gateways, expec
     assert [(it.level, it.code) for it in findings(*gateways)] == expected
 
 
-def test_upstream_of_a_rule_is_reported_with_its_own_remedy():
+def test_upstream_of_a_rule_is_reported_by_its_address():
     domain = Domain("git.test", is_for_proxies=True, rules=(Rule(proxy=("10.0.0.7:80",)),))
-    report = ProxyReport(rule_proxies([domain])[0].name, 0.0, (UpstreamReport("down", "refused"),))
+    report = ProxyReport(domain.host, stored(domain).modified, (UpstreamReport("down", "refused"),))
     front_ends = [replace(gateway("one", ""), proxies=(report,))]
     [found] = proxy_findings(config_of(domain), status(front_ends=front_ends))
-    assert found.code == "proxy-down" and "change the rule of git.test" in found.next
+    assert found.code == "proxy-down" and "dws proxy set git.test" in found.next
 
 
 def test_problem_names_the_gateway_the_upstreams_and_the_cause():

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from dws.primitives.cache import Cache
 from dws.protocol.limits import KIB, MIB
 from dws.routing.table import Backend
-from dws.tenancy.records import Proxy, ProxyUpstream
+from dws.tenancy.records import Domain, Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
 from dws.web.proxy.connection import Dialer
 from dws.web.proxy.memory import AppMemory
@@ -21,6 +21,7 @@ from dws.web.proxy.translate import AppRoute
 from dws.web.server.connection import Connection, HttpService
 from dws.web.server.server import run_loop
 from dws.web.server.trusted_proxies import TrustedProxies
+from tests.tenancy.test_config import config_of
 from tests.web.proxy.test_relay import CHUNKED, OK, SWITCH, Upstream
 
 END = b"\r\n\r\n"
@@ -40,7 +41,7 @@ class Gateway:
 
     def configure(self, **settings):
         proxy = replace(self.proxy, **settings)
-        self.proxies.configure(SimpleNamespace(proxies={"a.test": [proxy]}, domains={}))
+        self.proxies.configure(config_of(Domain("a.test", is_for_proxies=True), proxy))
         # Without probes, the upstream gets only the test's requests.
         self.proxies._entry(proxy).relay._upstreams._probe_at.clear()
 

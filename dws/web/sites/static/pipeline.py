@@ -346,7 +346,7 @@ class Pipeline:
                     if gate:
                         gate(route)
                     if type(route.target) is AppRoute and route.target.app.proxy:
-                        self._relays.announce(request, route.target.app.proxy.name)
+                        self._relays.announce(request, route.target.app.proxy.key)
                     changes = self._apply_headers(request, key, route.headers) if route.headers else None
                     guards, copied = route.guards, rules.copied_headers
                     vouched = await self.guards.check(request, guards, host, copied) if guards else None
@@ -417,7 +417,7 @@ class Pipeline:
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
             for protection in route.own_passwords:
                 hides = hides or is_meant_for(protection, request)
-            await self._relays.serve(request, proxy.name, app, hides_credentials=hides)
+            await self._relays.serve(request, proxy.key, app, hides_credentials=hides)
         request.finish()
         if request.status >= 500:
             self._metrics.failed()
