@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from dws.auth.profiles import load_profiles
 from dws.errors import ConfigError, ErrorReason
-from dws.primitives.pasted import bare_credential
+from dws.primitives.key_tokens import full_token
 from dws.protocol.addresses import is_local_name
 
 #: The addresses that `allow_http` was given. One command may open several connections.
@@ -54,7 +54,7 @@ def _address(url: str) -> str:
 
 def token_to_send(url: str, text: str) -> str:
     """Return the token in `text`. Raise ConfigError if it is invalid, or must not go to `url`."""
-    token = bare_credential(text)
+    token = full_token(text)
     if not (token.isascii() and token.isprintable()):
         raise ConfigError(
             "the token contains a line break or another invalid character; give only the value of DWS_TOKEN"

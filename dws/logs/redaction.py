@@ -7,10 +7,10 @@ from urllib.parse import quote, unquote, unquote_to_bytes
 from msgspec.structs import replace
 
 from dws.logs.entries import RequestEntry
+from dws.primitives.key_tokens import TOKEN_PREFIX
 from dws.primitives.printable import printable
 from dws.protocol.addresses import SAFE_IN_PATH, host_name
 from dws.protocol.releases import PREVIEW
-from dws.tenancy.records import TOKEN_PREFIX
 
 _TEXT_MAX_CHARS: Final = 400
 _SITE_MAX_CHARS: Final = 200
@@ -31,7 +31,9 @@ _PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
 _SECRET_NAME: Final = re.compile(
     r"(?i)token|secret|passw|session|signature|credential|key$|^(auth|code|pwd|sig)$"
 )
-_KEY_TOKEN: Final = TOKEN_PREFIX.removesuffix(":")
+#: Matches what precedes the first colon of an access key's token: the prefix, or an id that dws generated.
+#: With any other id, ID:SECRET cannot be told from ordinary text.
+_KEY_TOKEN: Final = f"(?:{TOKEN_PREFIX.removesuffix(':')}|DWK[A-Z2-7]{{17}})"
 #: Matches a JSON Web Token, as issued by `dws token`, the user name and password in a URL, or the token of an
 #: access key. That one ends only at a space, because an imported secret may contain any other character.
 _CREDENTIALS: Final = re.compile(
@@ -41,7 +43,7 @@ _PREVIEW_SECRET: Final = re.compile(
     rf"({re.escape(PREVIEW.strip('/')).replace('/', '(?:/|%2F)+')}(?:/|%2F)+)[^/?&;# ]+", re.I
 )
 #: Each of the patterns above needs one of these. Most texts have none, and are then not searched.
-_MAY_HAVE_SECRET: Final = re.compile("[=@%?#]|eyJ|[Dd][Ww][Ss]")
+_MAY_HAVE_SECRET: Final = re.compile("[=@%?#]|eyJ|DWK|[Dd][Ww][Ss]")
 
 
 def without_credentials(text: str) -> str:

@@ -9,7 +9,7 @@ also name CLUSTER. The fields of `Config` declare themselves; only their short f
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from dws.primitives.pasted import bare_credential
+from dws.primitives.key_tokens import full_token
 from dws.primitives.units import parse_size
 from dws.protocol.addresses import EXAMPLE, split_list
 from dws.protocol.places import parse_place
@@ -72,8 +72,9 @@ DECLARATIONS: Final = (
         "The cluster's key file, which only the hosts that run nodes should have.", ROLES),
     Setting("gateway", "DWS_GATEWAY", "--gateway URL", parsers.parse_gateway, "",
         "Connect through this gateway, with the token in DWS_TOKEN or the login saved for this URL."),
-    Setting("token", "DWS_TOKEN", "", bare_credential, "",
-        "The token to send to `gateway`. Commands other than deploys need that of an admin access key."),
+    Setting("token", "DWS_TOKEN", "", full_token, "",
+        "The token to send to `gateway`, or an access key as ID:SECRET. Commands other than deploys need an"
+        " admin access key."),
     Setting("allow_http", "DWS_ALLOW_HTTP", "", parsers.parse_bool, False,
         "Allow sending tokens to other machines over plain HTTP, as inside a VPN."),
     Setting("profile", "DWS_PROFILE", "--profile NAME", parsers.parse_profile, "",

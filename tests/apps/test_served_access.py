@@ -131,7 +131,10 @@ def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster,
         upstream_key = jwt.Key.load(bytes(32), "HS256")
         foreign = jwt.encode({"sub": "ann"}, upstream_key, headers={"kid": "of the upstream"})
         assert seen("/api", foreign, Host="customer.test") == f"Bearer {foreign}".encode()
-        for token in (key, stateless):
+        short = key.removeprefix("dwskey:")
+        for own in ("123456:a-token-of-the-upstream", f"{short}-but-another-secret"):
+            assert seen("/api", own, Host="customer.test") == f"Bearer {own}".encode()
+        for token in (key, short, stateless):
             assert seen("/api", token, Host="customer.test") == seen("/customer/api", token) == b"None"
 
 

@@ -95,3 +95,8 @@ def test_consent_of_a_login_lasts(line):
 def test_library_sends_no_token_over_plain_http(use, url, token, is_refused):
     with pytest.raises(dws.ConfigError, match="plain HTTP") if is_refused else suppress(dws.NotAllowed):
         use(url, token)
+
+
+def test_id_and_secret_are_sent_and_compared_as_the_full_token():
+    assert token_to_send("https://a.invalid", "Bearer ID:se:cret") == TOKEN
+    assert Settings({"DWS_TOKEN": "ID:se:cret"}, {}).get("token") == TOKEN

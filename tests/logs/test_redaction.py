@@ -34,7 +34,7 @@ def test_path_has_no_secret(raw_path: str, query: str, path: str) -> None:
 
 
 @pytest.mark.parametrize("field", TEXTS)
-@pytest.mark.parametrize("text", ["dwskey:id:hidden", "eyJh.eyJb.hidden"])
+@pytest.mark.parametrize("text", ["dwskey:id:hidden", f"DWK{'A' * 17}:hidden", "eyJh.eyJb.hidden"])
 def test_every_field_is_redacted(field: str, text: str) -> None:
     assert "hidden" not in repr(entry_of(**{field: text}))
 

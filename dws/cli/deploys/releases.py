@@ -25,12 +25,13 @@ from dws.deploy.review import Changes
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
 from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable
+from dws.primitives.key_tokens import key_in_token
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.sdk.audited import author_of
 from dws.sdk.client import Client
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS
-from dws.tenancy.records import TOKEN_PREFIX, Domain
+from dws.tenancy.records import Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60
 _NUMBER: Final = click.IntRange(min=1)
@@ -184,7 +185,7 @@ def _note_if_private(session: Session, client: Client, folder: str) -> None:
 
 def _optional_client(session: Session) -> Client | None:
     """Return a client that lasts as long as the command, or None if the token allows only deploys."""
-    if session.gateway and not session.token.startswith(TOKEN_PREFIX):
+    if session.gateway and not key_in_token(session.token):
         return None
     client = click.get_current_context().with_resource(session.client())
     try:

@@ -16,11 +16,12 @@ from dws.cli.help_layout import examples
 from dws.cli.session import Decorator, Session, json_option, pass_session, setting_option
 from dws.cli.tenancy.credential_files import credential_text, read_credentials
 from dws.errors import ConfigError, GatewayUnreachable, Unreachable
+from dws.primitives.key_tokens import TOKEN_PREFIX, key_in_token
 from dws.primitives.pasted import bare_credential, unquoted
 from dws.protocol.addresses import parse_origin
 from dws.sdk.tunnel.handshake import is_admin_token
 from dws.settings.declarations import DECLARED
-from dws.tenancy.records import TOKEN_PREFIX, token_of
+from dws.tenancy.records import token_of
 
 _TOKEN_FIELD: Final = re.compile(r"""(?:\bDWS_TOKEN\s*=|"token"\s*:)\s*(?:(["'])(\S+?)\1|(\S+))""")
 _ID_FIELD: Final = re.compile(r"(?i)access.?key.?(id)?\W*[=:,]")
@@ -48,7 +49,7 @@ def token_in(text: str) -> str:
         text = bare_credential(text)
     words = words or [unquoted(word) for word in text.split()]
     if len(words) == 1:
-        words = words[0].removeprefix(TOKEN_PREFIX).split(":", 1)
+        words = list(key_in_token(words[0]) or ())
     if len(words) != 2 or not all(word and word.isascii() and word.isprintable() for word in words):
         raise ConfigError(
             f"expected an access key, either as a token ({TOKEN_PREFIX}ID:SECRET) or as an id and a secret;"

@@ -11,7 +11,6 @@ imports from this package, and not only from its modules, so that it waits until
 from dws.tenancy.records import alerts, backups, opaque
 from dws.tenancy.records.access_keys import (
     KEYS,
-    TOKEN_PREFIX,
     UNKNOWN_SERVER,
     AccessKey,
     BadToken,
@@ -61,7 +60,7 @@ from dws.tenancy.records.registry import (
 
 __all__ = [
     "APPS", "BUCKETS", "BY_ADMIN", "BY_KEY", "CERTIFICATES", "DOCUMENT", "DOMAINS", "ENABLED", "FOREVER",
-    "KEYS", "PASSWORDS", "PATTERN_MARK", "PROXIES", "ROOT", "SELECTIVE", "SUSPENDED", "TOKEN_PREFIX",
+    "KEYS", "PASSWORDS", "PATTERN_MARK", "PROXIES", "ROOT", "SELECTIVE", "SUSPENDED",
     "UNKNOWN_SERVER", "AccessKey", "AppGroups", "BadToken", "Bucket", "CorsRule", "Domain", "Effect", "Grant",
     "HostCertificate", "Identity", "LifecycleRule", "Lineage", "LockLimits", "LockSettings", "Proxy",
     "ProxyUpstream", "Rule", "SealedPair", "Setting", "SitePassword", "alerts", "app_groups_page",

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.primitives.key_tokens import TOKEN_PREFIX
 from dws.protocol.names import KEYS_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, declare
 
@@ -74,8 +75,6 @@ class Restriction(Struct, frozen=True):
 
 
 KEYS: Final = KEYS_PREFIX
-#: The start of an access key's bearer token. It also lets secret scanners recognize one.
-TOKEN_PREFIX: Final = "dwskey:"
 #: Releases up to 0.8.0 put this before the stored prefixes of a restricted key.
 _RESTRICTED_MARK: Final = "\t"
 #: The origin of a key that `dws access-key create` took from an IAM export, which does not name its server.

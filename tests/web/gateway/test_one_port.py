@@ -88,6 +88,15 @@ def test_domains_cannot_use_the_gateways_reserved_host_names(site, first, admin)
     assert [CONSOLE in str(it) for it in notices if "domain-reserved" in it.values()] == [True]
 
 
+def test_id_and_secret_work_as_a_token(site, first):
+    made = site.client.create_access_key("short", admin=True)
+    right = {"Authorization": f"Bearer {made.key.id}:{made.secret}"}
+    wrong = {"Authorization": f"Bearer {made.key.id}:wrong"}
+    assert send(first, NAME, "PUT /shop/short.html", b"new", **right).status == 201
+    for host, path in ((S3, METRICS), (CONSOLE, "/api/session")):
+        assert [send(first, host, f"GET {path}", **it).status for it in (right, wrong)] == [200, 401]
+
+
 def test_console_refuses_cookies_and_preflights_from_a_sibling_origin(first, admin):
     origin = f"http://{NAME}"
     reply = send(first, CONSOLE, "GET /api/keys", Cookie=f"token={admin.token}", Origin=origin)

@@ -35,12 +35,13 @@ from dws.access.policy import (
 from dws.access.visibility import visibility
 from dws.auth.keyring import Keyring
 from dws.auth.sending import is_on_this_computer
+from dws.primitives.key_tokens import TOKEN_PREFIX, key_in_token
 from dws.primitives.printable import printable
 from dws.protocol.addresses import host_name, is_local_name, origin_of
 from dws.protocol.names import RESERVED_PREFIX, is_below
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import TOKEN_PREFIX, AccessKey, BadToken
+from dws.tenancy.records import AccessKey, BadToken
 from dws.web.base.content.reasons import refuse
 from dws.web.server.eager import run_eagerly
 from dws.web.server.exchange import Exchange
@@ -88,11 +89,11 @@ class Permission:
 
         `request` gets the name of the token's access key, even if the token is refused.
         """
-        if not token.startswith(TOKEN_PREFIX):
+        if not (credentials := key_in_token(token)):
             import dws.auth.tokens  # loaded on first use, because its libraries take 8 MiB
 
             return Principal(front_end, dws.auth.tokens.check(token, self._secrets(), time.time()))
-        key_id, _, secret = token.removeprefix(TOKEN_PREFIX).partition(":")
+        key_id, secret = credentials
         config = self.config()
         if request is not None:
             request.key = config.key_name(key_id)
@@ -101,17 +102,28 @@ class Permission:
         return Principal.of_key(front_end, key)
 
     def has_token(self, request: Exchange) -> bool:
-        """Return True if the request has an access key or a token of this cluster, even an invalid one."""
+        """Return True if the request has an access key or a token of this cluster, even an invalid one.
+
+        ID:SECRET without the prefix counts only with the right secret. Otherwise it is an application's.
+        """
         if request.known.authorization is None:
             return False
-        if has_access_key(request):
+        return any(self._is_own(extract_token(field)) for field in authorization(request))
+
+    def _is_own(self, token: str) -> bool:
+        if token.startswith(TOKEN_PREFIX):
             return True
         if not self.has_keys:
             return False
+        if credentials := key_in_token(token):
+            try:
+                # An expired key counts too, because it can be extended.
+                return bool(self._checker.verify(self.config(), *credentials, now=0))
+            except BadToken:
+                return False
         import dws.auth.tokens  # loaded on first use, as in `verify`
 
-        fields = authorization(request)
-        return any(dws.auth.tokens.is_of_cluster(extract_token(it), self._secrets()) for it in fields)
+        return dws.auth.tokens.is_of_cluster(token, self._secrets())
 
     def check_read(self, request: Exchange, names: Sequence[str], host: str = "", listed: str = "") -> None:
         """Require the right to look up the first name, which is a URL, and to read the pages that follow.
@@ -185,8 +197,8 @@ class Permission:
 
 
 def has_access_key(request: Exchange) -> bool:
-    """Return True if the request claims to have a named access key."""
-    return any(extract_token(each).startswith(TOKEN_PREFIX) for each in authorization(request))
+    """Return True if the request has a token in the form of an access key. It may be an application's."""
+    return any(key_in_token(extract_token(each)) for each in authorization(request))
 
 
 def authorization(request: Exchange) -> list[str]:

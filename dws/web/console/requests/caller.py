@@ -16,12 +16,13 @@ from dws.access.policy import (
 )
 from dws.auth.sealing import UnknownKey
 from dws.errors import BadName, NotFound
+from dws.primitives.key_tokens import key_in_token
 from dws.protocol.names import check_path, checked_site, format_version
 from dws.protocol.releases import Release
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
-from dws.tenancy.records import ROOT, TOKEN_PREFIX, BadToken, Setting, page_of
+from dws.tenancy.records import ROOT, BadToken, Setting, page_of
 from dws.tenancy.records.access_keys import Right
 from dws.web.base.auth.permission import (
     Permission,
@@ -140,10 +141,8 @@ class Authenticator:
             return Caller(await self._watch.current_within(timeout_s), KEYLESS)
         # Basic credentials are refused, because a browser would add them to other sites' requests.
         token = extract_token(fields[0]) if is_bearer(fields) else ""
-        if not token.startswith(TOKEN_PREFIX):
-            raise HttpError(
-                401, "send an access key's token as Authorization: Bearer dwskey:ID:SECRET", _CHALLENGE
-            )
+        if not key_in_token(token):
+            raise HttpError(401, "send an access key as Authorization: Bearer ID:SECRET", _CHALLENGE)
         config = await self._watch.current_within(timeout_s)
         try:
             return Caller(config, permission.verify(token, FrontEnd.CONSOLE, request))

@@ -280,7 +280,8 @@ class Pipeline:
         table = self.table_of(request)
         root, host = table.root, table.host
         is_page = table.has_folder and (bool(host) or not is_reserved(path)) and not table.backend_at(path)
-        if (is_page and self._directory.locations is None) or has_access_key(request):
+        has_own_key = has_access_key(request) and self._permission.has_token(request)
+        if (is_page and self._directory.locations is None) or has_own_key:
             is_write = is_page and not host and request.method in ("PUT", "DELETE")
             await self._watch.current_within(WRITE_TIMEOUT_S if is_write else 0.0)
         elif self._watch.generation or not (is_content(path) or self._permission.has_keys):

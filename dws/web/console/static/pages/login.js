@@ -27,7 +27,7 @@ export function loginPage(signOutReason, onSignedIn) {
     !isSecureContext && message("warn", "This page uses plain HTTP, so anyone on the way can read your key. Use https:// instead."),
     outcome,
     field("Access key id", id),
-    field("Secret", secret, "You can also paste a token that starts with dwskey: here, and leave the id empty."),
+    field("Secret", secret, "You can also paste a token or ID:SECRET here, and leave the id empty."),
     el("button", {type: "submit", class: "primary"}, "Sign in"),
     note("Ask your administrator for a key. An administrator creates the first one on a host of the cluster:"),
     command("dws access-key create me --admin --keys KEY_FILE"));
@@ -37,7 +37,7 @@ export function loginPage(signOutReason, onSignedIn) {
 function tokenOf(id, secret) {
   const unquoted = text => text.replaceAll("\u200b", "").trim().replace(/^(['"`])(.*)\1$|^[“„‘](.*)[”“’]$|^<(dwskey:.*)>$/, "$2$3$4");
   const value = text => unquoted(unquoted(text).replace(/^(export |\$env:)?(AWS_\w+|DWS_TOKEN) *=/, ""));
-  const token = `${value(id)} ${value(secret)}`.match(TOKEN)?.[0] ?? `dwskey:${value(id)}:${value(secret)}`;
+  const token = `${value(id)} ${value(secret)}`.match(TOKEN)?.[0] ?? `dwskey:${[id, secret].map(value).filter(Boolean).join(":")}`;
   if (!/^dwskey:[!-9;-~]+:[!-~]+$/.test(token)) throw new Error("Enter an access key's id and its secret, exactly as you received them.");
   return token;
 }
