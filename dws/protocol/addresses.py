@@ -6,10 +6,10 @@ exception for an invalid port.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from ipaddress import ip_address
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from patterns import address
@@ -230,13 +230,37 @@ class PublicNames(NamedTuple):
         return {role: origin_of(scheme, f"{name}:{port}") for role, name in shown.items()}
 
 
-def public_names(
-    hostname: str, s3_hosts: Sequence[str] = (), console_hosts: Sequence[str] = ()
-) -> PublicNames:
-    """Return the names for `--hostname`. Names that are given replace s3.HOSTNAME and console.HOSTNAME."""
-    return PublicNames(
-        hostname, tuple(s3_hosts) or (f"s3.{hostname}",), tuple(console_hosts) or (f"console.{hostname}",)
-    )
+def given_names(values: Mapping[str, Any], api: str) -> tuple[str, ...]:
+    """Return the names that a gateway's settings, by field name, give to `s3` or `console`."""
+    return (*values[f"{api}_hosts"], *values.get(f"{api}_domains", ()))
+
+
+def public_names(values: Mapping[str, Any], site_hosts: Collection[str] = ()) -> PublicNames:
+    """Return the names on the main port of a gateway that has a `hostname`, given its settings by field name.
+
+    Each name adds to the default ones, such as s3.HOSTNAME and s3.localhost. A front end loses a default
+    name only if the settings give that name to another front end, and another name to this one.
+    """
+    hostname = values["hostname"]
+    given = {api: given_names(values, api) for api in ("s3", "console") if values[f"{api}_port"] < 0}
+    taken = {hostname, *site_hosts, *given.get("s3", ()), *given.get("console", ())}
+
+    def names_of(api: str) -> tuple[str, ...]:
+        defaults = (f"{api}.{hostname}", f"{api}.{LOCALHOST}")
+        first = given.get(api) or defaults[:1]
+        return tuple(dict.fromkeys([*first, *(it for it in defaults if it not in taken)]))
+
+    return PublicNames(hostname, names_of("s3"), names_of("console"))
+
+
+def own_port_name(values: Mapping[str, Any], api: str, is_https: bool) -> str:
+    """Return the name to show for the own port of `s3` or `console`, or "" if the gateway's address will do.
+
+    With HTTPS it does not, because only the gateway's names get certificates.
+    """
+    hostname = values["hostname"]
+    is_certified = is_https and hostname and not (hostname == LOCALHOST and values["tls_cert"])
+    return next(iter(given_names(values, api)), f"{api}.{hostname}" if is_certified else "")
 
 
 def is_reserved_host(host: str, reserved: Sequence[str]) -> bool:

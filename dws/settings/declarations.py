@@ -171,8 +171,9 @@ DECLARATIONS: Final = (
         "Also serve the console on this port. --console-hostname then applies only to it. Requires keys.",
         ("gateway",)),
     Setting("serve.s3_hostname", "DWS_S3_HOSTNAME", "--s3-hostname NAME...", parsers.parse_hosts, (),
-        "A host name at which clients reach the S3 gateway. Requests for other names are then refused,"
-        " because they may contain a bucket.", ("s3", "gateway", CLUSTER), alias="s3_hosts"),
+        "A host name at which clients reach the S3 gateway, besides s3.HOSTNAME. Requests for unknown names"
+        " are then refused, because they may contain a bucket.",
+        ("s3", "gateway", CLUSTER), alias="s3_hosts"),
     Setting("serve.s3_domain", "DWS_S3_DOMAIN", "--s3-domain NAME...", parsers.parse_hosts, (),
         "A host name of the S3 gateway below which each subdomain is a bucket, as in photos.s3.example.org.",
         ("s3", "gateway", CLUSTER), alias="s3_domains"),
@@ -180,8 +181,8 @@ DECLARATIONS: Final = (
         "The region that the S3 gateway reports to clients. It accepts signatures for any region.",
         ("s3", "gateway", CLUSTER)),
     Setting("serve.console_hostname", "DWS_CONSOLE_HOSTNAME", "--console-hostname NAME...",
-        parsers.parse_hosts, (), "A host name at which browsers reach the console. With --acme, it gets a"
-        " certificate.", ("console", "gateway", CLUSTER), alias="console_hosts"),
+        parsers.parse_hosts, (), "A host name at which browsers reach the console, besides console.HOSTNAME."
+        " With --acme, it gets a certificate.", ("console", "gateway", CLUSTER), alias="console_hosts"),
     Setting("serve.http_bind", "DWS_HTTP_BIND", "--http-bind ADDRESS", str, "",
         "The address of the host's HTTP port. The default is all addresses with --acme or --https, and"
         " otherwise --bind or 127.0.0.1.", (HOST,)),

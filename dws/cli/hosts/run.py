@@ -42,7 +42,7 @@ from dws.host.etcd.seats import own_entry
 from dws.host.joining.discovery import discover
 from dws.host.joining.join import join
 from dws.host.roster import DEFAULT_PORT, Roster
-from dws.protocol.addresses import LOCALHOST, public_names
+from dws.protocol.addresses import LOCALHOST, own_port_name, public_names
 from dws.runtime import collector
 from dws.runtime.log_format import log_to
 from dws.sdk.client import Progress
@@ -259,8 +259,9 @@ def _gateway_urls(url: str, values: Values) -> dict[str, str]:
     # The cluster's own authority certifies the names below localhost, but not the name of the machine.
     is_signed = scheme == "https" and not (values["tls_cert"] or values["acme_directory"])
     if hostname and (hostname != LOCALHOST or is_signed or (own.host, scheme) == (LOOPBACK, "http")):
-        names = public_names(hostname, values["s3_hosts"], values["console_hosts"])
         keeps_url = hostname == LOCALHOST and not is_signed
-        urls = names.urls(own.port, scheme == "https") | ({GATEWAY: url} if keeps_url else {})
-    ports = {api: values[f"{api}_port"] for api in (S3, CONSOLE)}
-    return urls | {api: Address(own.host, port).url(scheme) for api, port in ports.items() if port > 0}
+        urls = public_names(values).urls(own.port, scheme == "https") | ({GATEWAY: url} if keeps_url else {})
+    for api in (S3, CONSOLE):
+        if (port := values[f"{api}_port"]) > 0:
+            urls[api] = Address(own_port_name(values, api, scheme == "https") or own.host, port).url(scheme)
+    return urls

@@ -86,7 +86,7 @@ def _report_public_urls(gateway: Values, client: Client) -> str:
         output.say("to serve S3 and the console on the gateway's port, run: dws setup --hostname NAME")
         return ""
     front = Front.of(gateway)
-    names = public_names(gateway["hostname"], gateway["s3_hosts"], gateway["console_hosts"])
+    names = public_names(gateway)
     port, is_https = front.main.port, front.https.is_https
     if names.in_dns and not is_https and is_loopback(front.main.host):
         output.say(f"let your reverse proxy forward these URLs to {front.main.url('http')}:")

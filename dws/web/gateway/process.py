@@ -12,9 +12,19 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, ClassVar, Final
 
+from msgspec.structs import asdict
+
 from dws.client.tunnel import PATH as TUNNEL
 from dws.errors import ConfigError, DwsError, Refused
-from dws.protocol.addresses import PublicNames, host_name, is_local_name, is_reserved_host, public_names
+from dws.protocol.addresses import (
+    LOCALHOST,
+    PublicNames,
+    host_name,
+    is_local_name,
+    is_reserved_host,
+    own_port_name,
+    public_names,
+)
 from dws.protocol.messages import FrontEndBeat
 from dws.protocol.urls import REPORTS
 from dws.web.base.link import ClusterLink
@@ -89,13 +99,13 @@ class CombinedSettings(GatewaySettings, frozen=True, kw_only=True):
     @property
     def names(self) -> PublicNames:
         """The names on the main port. Use this only if there is a `hostname`."""
-        s3 = (*self.s3_hosts, *self.s3_domains) if self.s3_port == NO_PORT else ()
-        return public_names(self.hostname, s3, self.console_hosts if self.console_port == NO_PORT else ())
+        return public_names(asdict(self), self.site_hosts)
 
     @property
     def bucket_domains(self) -> tuple[str, ...]:
         """The names on the main port below which each subdomain is a bucket."""
-        return tuple(it for it in self.names.s3 if it in (f"s3.{self.hostname}", *self.s3_domains))
+        domains = (f"s3.{self.hostname}", f"s3.{LOCALHOST}", *self.s3_domains)
+        return tuple(it for it in self.names.s3 if it in domains)
 
     @property
     def reserved_hosts(self) -> tuple[str, ...]:
@@ -110,7 +120,8 @@ class CombinedSettings(GatewaySettings, frozen=True, kw_only=True):
 
     @property
     def optional_hosts(self) -> tuple[str, ...]:
-        return (*self.reserved_hosts, *(self.for_s3().optional_hosts if self.has_s3 else ()))
+        own = (*self.reserved_hosts, LOCALHOST) if self.hostname else ()
+        return (*own, *(self.for_s3().optional_hosts if self.has_s3 else ()))
 
     def for_s3(self) -> S3GatewaySettings:
         domains = (*self.s3_domains, *(self.bucket_domains if self.hostname else ()))
@@ -218,10 +229,10 @@ class CombinedProcess(Process[CombinedSettings]):
     def urls(self, port: int) -> dict[str, str]:
         settings, is_https = self.settings, self.settings.https.is_https
         urls = settings.names.urls(port, is_https) if settings.hostname else {}
-        given = {"s3": (*settings.s3_hosts, *settings.s3_domains), "console": settings.console_hosts}
-        for role, hosts in given.items():
+        for role in settings.api_ports:
             if listener := self.extra_listeners.get(role):
-                urls[role] = url_of(next(iter(hosts), settings.host), listener.getsockname()[1], is_https)
+                host = own_port_name(asdict(settings), role, is_https) or settings.host
+                urls[role] = url_of(host, listener.getsockname()[1], is_https)
         return urls | {self.role: self.public_url(port)}
 
     def public_port(self, port: int) -> int:
@@ -233,7 +244,7 @@ class CombinedProcess(Process[CombinedSettings]):
         if settings.public_urls:
             return settings.public_urls[0].rstrip("/")
         if settings.hostname and not is_local_name(settings.hostname):
-            return public_names(settings.hostname).urls(port, settings.https.is_https)[self.role]
+            return settings.names.urls(port, settings.https.is_https)[self.role]
         return self.url(port)
 
     def on_listening(self, port: int) -> None:

@@ -1,12 +1,14 @@
 """The names of a gateway that also serves S3 and the console, and the options that it refuses."""
 
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import asdict
 
+from dws.cli.hosts.run import _gateway_urls
 from dws.cli.program import program
-from dws.protocol.addresses import public_names
 from dws.protocol.limits import GIB, MIB
 from dws.runtime.memory_budget import budget_for
 from dws.web.gateway.process import CombinedSettings, bulk_rules
@@ -18,13 +20,36 @@ def settings(**given):
 
 
 def test_urls_omit_the_default_port():
-    assert public_names("a.test").urls(443, True)["console"] == "https://console.a.test"
-    assert public_names("localhost").urls(443, False)["s3"] == "http://s3.localhost:443"
+    assert settings(hostname="a.test").names.urls(443, True)["console"] == "https://console.a.test"
+    assert settings(hostname="localhost").names.urls(443, False)["s3"] == "http://s3.localhost:443"
 
 
-def test_given_names_replace_the_derived_ones():
-    given = settings(hostname="a.test", s3_hosts=("files.test",), console_hosts=("ui.test",))
-    assert set(given.reserved_hosts) == set(given.certificate_hosts) == {"a.test", "files.test", "ui.test"}
+@pytest.mark.parametrize("field", ["s3_hosts", "s3_domains", "console_hosts"])
+def test_given_name_adds_to_the_default_ones(field):
+    before, after = settings(hostname="a.test"), settings(hostname="a.test", **{field: ("b.test",)})
+    assert set(after.reserved_hosts) >= {*before.reserved_hosts, "b.test"}
+    assert set(after.certificate_hosts) == {*before.certificate_hosts, "b.test"}
+
+
+def test_hostname_adds_to_the_names_below_localhost():
+    before, after = settings(hostname="localhost"), settings(hostname="a.test")
+    assert {"s3.localhost", "*.s3.localhost", "console.localhost"} < set(after.reserved_hosts)
+    assert set(before.optional_hosts) < set(after.optional_hosts)
+
+
+def test_site_may_take_a_default_name_from_a_front_end_that_has_another():
+    given = settings(hostname="a.test", console_hosts=("ui.test",), sites={"console.a.test": "/www"})
+    assert given.names.console == ("ui.test", "console.localhost")
+
+
+@pytest.mark.parametrize(
+    "given",
+    [{"s3_domains": ("b.test",)}, {"s3_port": 9000}, {"console_port": 1, "console_hosts": ("b.test",)}],
+)
+def test_host_prints_only_names_that_get_a_certificate(given):
+    gateway = settings(hostname="a.test", **given)
+    urls = _gateway_urls("https://machine:443", asdict(gateway) | {"acme_directory": ""})
+    assert {urlsplit(url).hostname for url in urls.values()} <= set(gateway.certificate_hosts)
 
 
 def test_name_of_an_extra_port_stays_free_for_a_site():
