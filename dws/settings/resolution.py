@@ -171,14 +171,19 @@ class Settings:
         return self._table.get(_with_role(key, self._role))
 
     def config(self, flags: Mapping[str, Any], pairs: tuple[str, ...] = ()) -> Config:
-        """Build the cluster's Config. Values from `--set` override flags; a flag of None is unset."""
+        """Build the cluster's Config from the result of `given_config`."""
+        return Config(**self.given_config(flags, pairs))
+
+    def given_config(self, flags: Mapping[str, Any], pairs: tuple[str, ...] = ()) -> dict[str, Any]:
+        """Return the fields of Config that are set. `--set` overrides flags; a flag of None is unset."""
         given = {name: value for name, value in flags.items() if value is not None}
         for pair in pairs:
             name, equals, value = pair.partition("=")
             if not equals or name not in CONFIG_FIELDS:
                 raise ConfigError(f"--set {pair}: expected KEY=VALUE{_nearest(name, CONFIG_FIELDS)}")
             given[name] = _parsed(SETTINGS[f"config.{name}"], value, f"--set {name}")
-        return Config(**{name: self.get(f"config.{name}", given.get(name)) for name in CONFIG_FIELDS})
+        values = {name: self.given(f"config.{name}", given.get(name)) for name in CONFIG_FIELDS}
+        return {name: value for name, value in values.items() if value is not None}
 
 
 def _with_role(key: str, role: str) -> str:

@@ -22,6 +22,7 @@ from dws.cli.hosts.run_settings import (
     check_new_host,
     check_settings,
     check_variables,
+    check_with_cluster,
     given,
     hide_secrets,
     host_flags,
@@ -160,7 +161,8 @@ def run(
         if recovery and is_new:
             recovery.found(options.name, options.address, options.port or DEFAULT_PORT)
         roster = _found_or_join(directory, options, invitation)
-        check_settings(directory, options, roster.settings)
+        check = check_with_cluster if is_new else check_settings
+        check(directory, options, roster.settings)
         try:
             agent = Agent(directory, options, roster, is_new=is_new)
             watcher = HostWatcher(directory, agent.current_report)
@@ -230,6 +232,7 @@ def _found_or_join(directory: HostDirectory, options: HostOptions, invitation: s
     if options.hosts:
         if joined := discover(directory, options.hosts, name=options.name, bind=options.bind, port=port):
             return joined
+        check_with_cluster(directory, options, {})
     roster = found(directory, options.name, options.address, port)
     print_line(f"founded a new cluster, because {directory.path} was empty")
     if not options.provisions.root:

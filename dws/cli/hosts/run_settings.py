@@ -13,14 +13,16 @@ from typing import Any, Final
 
 import click
 
+from dws.auth.keys import ClusterKeys
 from dws.cli import output
 from dws.cli.nodes.node_settings import (
     Values,
     check_http_files,
     gateway_port,
+    given_config,
     https_settings,
+    own_settings,
     refuse_root,
-    resolve,
     setting_flags,
     warn_of_unused,
 )
@@ -34,6 +36,7 @@ from dws.host.agent.roster_feed import unpublished
 from dws.host.agent.wanted import gateway_settings
 from dws.host.directory import HostDirectory
 from dws.host.joining.admission import address_error, host_list, port_range
+from dws.host.link.client import newest_roster
 from dws.host.roster import DEFAULT_PORT
 from dws.host.shared_settings import ACME_CA, GATEWAY_KEYS, LOCAL_CONFIG, PEERS, config_pairs
 from dws.primitives.pasted import decode_text
@@ -45,7 +48,7 @@ from dws.runtime.files.store_directory import is_anonymous_volume
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, is_service_link
 from dws.settings.declarations import DECLARED, HOST, as_text, declared_for
 from dws.settings.parsers import workers_for
-from dws.settings.resolution import CONFIG_FIELDS, Settings
+from dws.settings.resolution import Settings
 from dws.supervisor.node_group import BALANCER, CONSOLE, GATEWAY, S3, WEBSERVER
 from dws.supervisor.options import fault_of_port
 from dws.tenancy.provisioning import Provisions, RootLogin
@@ -73,6 +76,8 @@ _OTHER_DEFAULTS: Final = {
 }
 #: Global flags that choose a cluster to connect to.
 _CLIENT_KEYS: Final = ("balancer", "key", "keys", "timeout_s")
+
+_ASK_HOSTS_S: Final = 3.0
 
 _USER: Final = "serve.root_user"
 _PASSWORD: Final = "serve.root_password"
@@ -120,7 +125,7 @@ def host_options(
     bind, advertise = (given(session, key, BALANCER) or "" for key in ("serve.bind", "serve.advertise"))
     if (port := given(session, "serve.port", BALANCER)) == 0:
         raise ConfigError("--port 0: a host needs fixed ports, because the other hosts remember them")
-    config = _given_config(session, pairs)
+    config = {name: as_text(value) for name, value in given_config(session, pairs).items()}
     balancers = split_list(given(session, "balancer") or "")
     address, secret = plain_host(advertise or bind), _value_or_file(session.settings, "serve.cluster_secret")
     hosts = host_list(given(session, "serve.hosts") or (), secret, address, socket.gethostname())
@@ -137,7 +142,7 @@ def host_options(
         disks=given(session, "serve.disks") or (),
         rebuild=rebuild,
         other_balancers=tuple(each for each in balancers if each.startswith("tcp://")),
-        nodes=_nodes(session, pairs),
+        nodes=_nodes(session),
         config={name: text for name, text in config.items() if name in LOCAL_CONFIG},
         shared=_shared(session, config),
         provisions=read_provisions(session.settings, given(session, "serve.private_by_default")),
@@ -154,9 +159,9 @@ def _check_client_settings(session: Session, directory: HostDirectory) -> None:
         output.warn(f"this host's key file is {directory.keys}; {session.keys} is only for other commands")
 
 
-def _nodes(session: Session, pairs: tuple[str, ...]) -> dict[str, Values]:
+def _nodes(session: Session) -> dict[str, Values]:
     separate = [role for role in (S3, CONSOLE) if session.settings.of(role).own("serve.port") is not None]
-    nodes = {role: _node_values(session, role, pairs) for role in (BALANCER, WEBSERVER, GATEWAY, *separate)}
+    nodes = {role: _node_values(session, role) for role in (BALANCER, WEBSERVER, GATEWAY, *separate)}
     http = {field: given(session, f"serve.http_{field}") for field in ("port", "bind")}
     if http["port"] == -1:
         raise ConfigError("--http-port -1: to run a host without a gateway, use --no-http")
@@ -190,8 +195,8 @@ def _refuse_gateway_flags(session: Session) -> None:
         raise click.UsageError(f"{DECLARED[min(unused)].flag} needs the gateway, which --no-http turns off")
 
 
-def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
-    values = resolve(session, role, pairs)
+def _node_values(session: Session, role: str) -> Values:
+    values = own_settings(session, role)
     # The gateway has the redirect port.
     for key in (*_OF_THE_HOST, *(["serve.redirect_port"] if role != GATEWAY else [])):
         setting, own = DECLARED[key], session.settings.of(role).own(key)
@@ -206,16 +211,6 @@ def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
     if not values.get("jobs_port"):
         values.pop("jobs_port", None)
     return values
-
-
-def _given_config(session: Session, pairs: tuple[str, ...]) -> dict[str, str]:
-    config = resolve(session, BALANCER, pairs)["config"]
-    named = {pair.partition("=")[0] for pair in pairs}
-    return {
-        name: as_text(getattr(config, name))
-        for name in CONFIG_FIELDS
-        if name in named or given(session, f"config.{name}") is not None
-    }
 
 
 def _shared(session: Session, config: dict[str, str]) -> dict[str, str]:
@@ -342,6 +337,17 @@ def check_settings(directory: HostDirectory, options: HostOptions, shared: dict[
     changes = unpublished(directory, options.shared)
     if not changes and (proven := proven_settings(directory)) is not None:
         shared = proven  # a change that has failed must not keep the host from starting
+    try:
+        _check_together(options, shared, changes)
+    except ConfigError:
+        if (saved := directory.roster()) is None or not directory.keys.exists():
+            raise
+        # The cluster's settings may have changed while this host was down.
+        newest = newest_roster(saved, ClusterKeys.load(directory.keys), _ASK_HOSTS_S)
+        _check_together(options, newest.settings, changes)
+
+
+def _check_together(options: HostOptions, shared: dict[str, str], changes: dict[str, str]) -> None:
     Settings({}, {}).config(config_pairs(shared | changes) | options.config)
     if GATEWAY not in options.nodes:
         return
@@ -357,17 +363,28 @@ def check_new_host(
 
     Args:
         recovered: The shared settings that the host takes from a backup.
+
+    A host that may join learns the cluster's settings only later. Call `check_with_cluster` then.
     """
     if options.rebuild:
         raise ConfigError(f"--rebuild: {directory.path} is not the directory of a host; check --data")
     check_unused(directory)
-    if not is_joining:  # these checks depend on the cluster's settings and on the address that a join chooses
-        check_settings(directory, options, recovered)
+    if not (is_joining or options.hosts):
+        check_with_cluster(directory, options, recovered)
+    if not is_joining:  # a join chooses the address
         ports = port_range(options.port or DEFAULT_PORT, 1 + len(options.disks))
         _check_free(options.bind or options.address or LOOPBACK, ports, "--bind or --port")
     if GATEWAY in options.nodes:
-        values = gateway_settings(options, recovered | options.shared)
+        values: Values = gateway_settings(options, recovered | options.shared)
         check_http_files(values)
+        _check_free(values["bind"], [values.get("port", 0)], "--http-port")
+
+
+def check_with_cluster(directory: HostDirectory, options: HostOptions, shared: dict[str, str]) -> None:
+    """Raise DwsError unless a new host can start with the cluster's `shared` settings."""
+    check_settings(directory, options, shared)
+    if GATEWAY in options.nodes:
+        values = gateway_settings(options, shared | options.shared)
         port, redirect_port = _http_ports(values | {"acme_ca": None})
         _check_free(str(values["bind"]), [port], "--http-port")
         _check_free(str(values["bind"]), [redirect_port], "--redirect-port")

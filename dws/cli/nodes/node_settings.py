@@ -10,7 +10,7 @@ from msgspec import Struct
 from dws.cli import output
 from dws.cli.session import Decorator, Session, setting_option, stacked, warn_of_unit
 from dws.errors import ConfigError, Refused
-from dws.protocol.config import PROXY, REDIRECT
+from dws.protocol.config import PROXY, REDIRECT, Config
 from dws.runtime.files.owners import owner_of
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import (
@@ -66,12 +66,21 @@ def setting_flags(declared: list[Setting]) -> Decorator:
 
 def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
     """Return the settings of one kind of node by name. The cluster-wide Config is under the key `config`."""
+    return own_settings(session, role) | {"config": Config(**given_config(session, pairs))}
+
+
+def given_config(session: Session, pairs: tuple[str, ...]) -> Values:
+    """Return the fields of Config that are set. They are not checked against each other."""
+    flags = {field: session.flags.get(f"config.{field}") for field in CONFIG_FLAGS}
+    return session.settings.given_config(flags, pairs)
+
+
+def own_settings(session: Session, role: str) -> Values:
+    """Return the settings of one kind of node by name, without the cluster-wide Config."""
     values: Values = {}
     for setting in declared_for(role):
         table = _cluster_table(setting) if role == CLUSTER else role
         values[setting.field] = session.settings.of(table).get(setting.key, session.flags.get(setting.key))
-    flags = {field: session.flags.get(f"config.{field}") for field in CONFIG_FLAGS}
-    values["config"] = session.settings.config(flags, pairs)
     if "mode" in values and uses_cluster_certificates(values) and not values["tls_cert"]:
         # Web servers do not use the cluster's certificates, so a redirect would lead to plain HTTP.
         if session.settings.of("gateway").given("serve.mode", session.flags.get("serve.mode")) == REDIRECT:

@@ -95,9 +95,9 @@ def setup(
     request = recovery_request(from_backup, at, as_of, backup_key, allow_incomplete)
     if request and (join or convert):
         raise click.UsageError("--from-backup starts a cluster, so it excludes --join and --convert")
-    if private_by_default is not None and (join or request):
+    if private_by_default is not None and request:
         raise click.UsageError(
-            "with --join or --from-backup, the cluster keeps its default visibility; leave out"
+            "with --from-backup, the cluster keeps its default visibility; leave out"
             " --private-by-default or its opposite, and use `dws bucket set / --private` afterwards"
         )
     options = Options(

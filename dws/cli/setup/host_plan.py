@@ -62,7 +62,6 @@ def make_host_plan(options: Options, recovered: dict[str, str] | None = None) ->
     text = settings_file.with_options(old_text, options._replace(private_address=address), is_https)
     host = service_options(text, system.read(ENVIRONMENT_FILE), options.acme_ca)
     check_address(host)
-    check_settings(DIRECTORY, host, shared)
     if roster:
         _check_member(roster, options, host)
     else:
@@ -70,14 +69,18 @@ def make_host_plan(options: Options, recovered: dict[str, str] | None = None) ->
     _check_disks(options.disks, host.disks)
     if options.peers not in ("", NO_PEERS):
         _check_peers(options.peers)
+    files = {ACME_CA_FILE: _acme_ca_text(options), SYSTEM_FILE: text}
+    plan = HostPlan(files | {host_files.DROP_IN: host_files.drop_in_text(host.disks)}, host)
+    if options.invitation and roster is None:
+        return plan  # the other checks need the cluster's settings, so the plan is made again after the join
+    check_settings(DIRECTORY, host, shared)
     if options.copies:
         _check_copies(old_text, options.copies, roster)
     held = []
     if system.is_active(HOST):
         held = _gateway_listeners(service_options(old_text, system.read(ENVIRONMENT_FILE)), shared)
     system.check_ports(_gateway_listeners(host, shared | unpublished(DIRECTORY, host.shared)), held)
-    files = {ACME_CA_FILE: _acme_ca_text(options), SYSTEM_FILE: text}
-    return HostPlan(files | {host_files.DROP_IN: host_files.drop_in_text(host.disks)}, host)
+    return plan
 
 
 def service_options(settings_text: str, environment_text: str, acme_ca: Path | None = None) -> HostOptions:
@@ -168,7 +171,12 @@ def _check_peers(peers: str) -> None:
 
 def _check_copies(settings_text: str, copies: int, roster: Roster | None) -> None:
     if not system.is_active(HOST):
-        raise ConfigError("--copies changes a running cluster: use it on one of its hosts, after --join")
+        if roster and len(roster.hosts) > 1 and copies == (roster.wanted_copies or max(roster.copies, 2)):
+            return
+        raise ConfigError(
+            f"the cluster is not set to {copies} copies, and --copies changes that only on a running host;"
+            " leave it out, and use it afterwards"
+        )
     servers = system.status_of(settings_of(settings_text)).servers
     if (live := sum(server.state == ALIVE for server in servers)) < copies:
         raise DwsError(

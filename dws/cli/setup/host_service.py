@@ -170,20 +170,22 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
     if options.invitation:
         # Only now is it known whether the cluster serves HTTPS.
         plan = make_host_plan(options)
-    if options.copies:
+    # On a host that does not run yet, --copies only repeats the cluster's setting.
+    if copies := options.copies if system.is_active(HOST) else 0:
         with open_roster() as store:
-            store.change(lambda roster: replace(roster, wanted_copies=options.copies))
+            store.change(lambda roster: replace(roster, wanted_copies=copies))
     _start(plan, options, roster)
     if recovery:
         with ProgressBar("recover") as bar:
             complete(recovery, bar)
         report_recovered(recovery)
-    seen = _wait_until_ready(options.copies)
+    seen = _wait_until_ready(copies)
     if not seen.roster.external_peers:
         disable_unused_etcd()
     with open_roster() as store:
         if options.is_private_by_default is not None:
-            _apply_default(store.client, options.is_private_by_default, is_new=saved is None)
+            is_new = saved is None and not options.invitation
+            _apply_default(store.client, options.is_private_by_default, is_new=is_new)
         if options.invitation:
             seen = _settled(store, seen)
         else:

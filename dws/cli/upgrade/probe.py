@@ -11,9 +11,10 @@ from msgspec import Struct
 
 import dws
 from dws.catalog.disk import catalog_file
+from dws.cli.hosts.run_settings import check_settings
 from dws.cli.setup import host_files, system
 from dws.cli.setup.host_plan import service_options
-from dws.cli.setup.settings_file import ENVIRONMENT_FILE, settings_of
+from dws.cli.setup.settings_file import DIRECTORY, ENVIRONMENT_FILE, settings_of
 from dws.errors import DwsError
 from dws.host import disks
 from dws.settings.resolution import SYSTEM_FILE
@@ -44,7 +45,7 @@ def describe() -> Description:
     try:
         settings_of(text := system.read(SYSTEM_FILE))
         if host_files.is_host():
-            service_options(text, system.read(ENVIRONMENT_FILE))
+            check_settings(DIRECTORY, service_options(text, system.read(ENVIRONMENT_FILE)), {})
     except DwsError as error:
         return Description(dws.__version__, formats, str(error))
     return Description(dws.__version__, formats)

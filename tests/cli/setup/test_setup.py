@@ -7,18 +7,24 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from dws.cli.setup import command, conversion, host_files, host_service, system
+from dws.cli.setup import command, conversion, host_files, host_plan, host_service, system
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.settings_file import Options, created, settings_of, values_of, with_options, with_value
 from dws.errors import ConfigError, DwsError, TimedOut
+from dws.host.agent.founding import found
 from dws.host.agent.wanted import gateway_settings
+from dws.host.directory import HostDirectory
+from dws.host.joining.admission import Invitation
+from dws.host.shared_settings import with_settings
 from patterns.address import Address
 from tests.cli.fake_client import Run
 from tests.doctor.rules.test_cluster import server, status
 
 TEMPLATE = (Path(__file__).resolve().parents[3] / "deploy/systemd/dws.toml").read_text("utf-8")
 HTTPS = Options(acme="ann@example.org")
+INVITATION = Invitation((Address("127.0.0.1", 5603),), bytes(32), bytes(16)).line()
 
 
 @pytest.fixture(autouse=True)
@@ -106,6 +112,7 @@ def test_dns_records_never_name_a_private_address() -> None:
         (["setup", "--join", "10.0.0.1"], "`dws host invite` prints one"),
         (["setup", "--name", "a/b"], "invalid host name"),
         (["setup", "--from-backup", "/mnt/backup", "--private-by-default"], "keeps its default visibility"),
+        (["setup", "--join", INVITATION, "--private-by-default"], "must run as root"),
         (["setup", "--join", ""], "this is not an invitation"),
         (["setup", "--hostname", "10.0.0.1"], "--hostname: "),
         (["setup", "--disk", "/tmp/disk"], "sandbox hides /tmp"),
@@ -167,3 +174,34 @@ def test_setup_reports_a_web_server_that_keeps_joining(client, statuses, monkeyp
     monkeypatch.setattr(system, "_JOINING_TIMEOUT_S", 0.0)
     statuses.append(joining := status(server(1), server(2, "joining")))
     assert system.wait_for_web_servers(client) == joining
+
+
+@pytest.fixture
+def new_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> HostDirectory:
+    """The directory of a machine on which `make_host_plan` finds no files and no service."""
+    monkeypatch.setattr(host_plan, "DIRECTORY", directory := HostDirectory(tmp_path / "data"))
+    monkeypatch.setattr(host_plan, "SYSTEM_FILE", tmp_path / "dws.toml")
+    monkeypatch.setattr(system, "read", lambda path: TEMPLATE if path.name == "dws.toml" else "")
+    monkeypatch.setattr(system, "is_active", lambda unit: False)
+    monkeypatch.setattr(system, "check_ports", lambda *listeners: None)
+    monkeypatch.setattr(host_files, "provided_keys", lambda: None)
+    return directory
+
+
+@pytest.mark.parametrize(
+    ("option", "shared", "cause"),
+    [
+        ({"acme_directory": "https://ca.test/"}, {"serve.acme": "ann@example.org"}, "require --acme"),
+        ({"copies": 3}, {"config.copies": "3"}, "not set to 3 copies"),
+    ],
+)
+def test_joining_setup_checks_options_against_the_cluster(new_machine, option, shared, cause) -> None:
+    options = Options(invitation=INVITATION, **option)
+    host_plan.make_host_plan(options)
+    roster = found(new_machine, "a")
+    roster = replace(roster, hosts=(*roster.hosts, replace(roster.hosts[0], id="b", name="b", port=6600)))
+    new_machine.save_roster(roster)
+    with pytest.raises(ConfigError, match=cause):
+        host_plan.make_host_plan(options)
+    new_machine.save_roster(with_settings(roster, shared))
+    host_plan.make_host_plan(options)
