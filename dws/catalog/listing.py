@@ -343,6 +343,12 @@ _PACE_NAMES: Final = 32
 _Steps = Iterator[Listing | VersionList | None]
 
 
+def _check_versions(records: list[Record], expected: dict[str, int]) -> None:
+    """Raise DamagedCatalog if a listing of the configuration, which gateways enforce, is outdated."""
+    if expected != {record.name: record.version for record in records}:
+        raise DamagedCatalog(OUTDATED_ENTRY)
+
+
 class Listings:
     """A queue of requests to list page names, served in small steps so that lookups are not delayed."""
 
@@ -355,6 +361,8 @@ class Listings:
         self.due = inf
 
     def asked(self, token: int, message: List, now: float) -> Effects:
+        if message.since is not None and (changes := self._config_changes(message, message.since)):
+            return [Answer(token, changes)]
         is_search = message.suffix and not message.delimiter
         return self._serve(token, self._search(message) if is_search else self._list(message), now)
 
@@ -397,14 +405,23 @@ class Listings:
         self._listed += len(listing.records) + len(listing.folders)
         if message.prefix == CONFIG_PREFIX and not message.delimiter:
             self._check_config(listing, message.after)
+            listing.config = self._catalog.tenants.checksum
         yield listing
 
+    def _config_changes(self, message: List, since: int) -> Listing | None:
+        """Return what has changed in the configuration, or None if the request needs an ordinary listing."""
+        tenants = self._catalog.tenants
+        is_whole = message == List(CONFIG_PREFIX, "", message.limit, since=since)
+        if not is_whole or (names := tenants.changed_since(since)) is None or len(names) > message.limit:
+            return None
+        records = [entry.record(name) for name in sorted(names) if (entry := self._catalog.current.get(name))]
+        _check_versions(records, {name: tenants.versions[name] for name in tenants.versions.keys() & names})
+        gone = sorted(names.difference(it.name for it in records))
+        return Listing(records, False, config=tenants.checksum, gone=gone)
+
     def _check_config(self, listing: Listing, after: str) -> None:
-        """Raise DamagedCatalog if a listing of the configuration, which gateways enforce, is outdated."""
         last, versions = listing.last if listing.more else AFTER_FOLDER, self._catalog.tenants.versions
-        expected = {name: version for name, version in versions.items() if after < name <= last}
-        if expected != {record.name: record.version for record in listing.records}:
-            raise DamagedCatalog(OUTDATED_ENTRY)
+        _check_versions(listing.records, {name: it for name, it in versions.items() if after < name <= last})
 
     def _fill(self, listing: Listing, message: List, is_slow: Callable[[], bool]) -> bool:
         """Add the next pages and folders to a reply. Return True if the reply is complete."""

@@ -1,5 +1,6 @@
 """The catalog's index of buckets: their settings, and how much each top-level folder stores."""
 
+from collections import deque
 from collections.abc import Iterable
 from typing import Final, cast
 
@@ -12,6 +13,7 @@ from dws.catalog.entries import Entry, decode_entry
 from dws.catalog.layout import FOLDERS, HISTORY
 from dws.catalog.tables import Tables, end_of
 from dws.catalog.totals import CounterRows, Totals
+from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import FolderUsage, Record, SpaceUse
 from dws.protocol.names import MULTIPART_PARTS, Kind, kind_of
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
@@ -118,6 +120,8 @@ class Settings:
         self.checksum = 0
         """The checksum of all configuration records, by which gateways notice a change."""
         self.versions: dict[str, int] = {}
+        self._changes: deque[tuple[str, int]] = deque(maxlen=LIST_MAX_ENTRIES)
+        """The pages that were last added or removed, each with the checksum before that change."""
         self.config = ConfigIndex()
         self.withheld: dict[str, tuple[str, ...]] = {}
         """The prefixes of each required record that this release cannot read, by page name."""
@@ -129,6 +133,7 @@ class Settings:
             self.add(record)
 
     def add(self, record: Record) -> None:
+        self._changes.append((record.name, self.checksum))
         self.checksum ^= checksum_of(record.name, record.version)
         self.versions[record.name] = record.version
         self.config.add(record.name, setting := setting_of(record))
@@ -143,6 +148,7 @@ class Settings:
                 self.tracked[bucket.name] = history_of({bucket.name: bucket}, bucket.name)
 
     def remove(self, name: str, version: int) -> None:
+        self._changes.append((name, self.checksum))
         self.checksum ^= checksum_of(name, version)
         del self.versions[name]
         self.config.remove(name)
@@ -152,6 +158,17 @@ class Settings:
             self.buckets_with_quota.discard(bucket)
             self._policies.clear()
             self.tracked.pop(bucket, None)
+
+    def changed_since(self, checksum: int) -> set[str] | None:
+        """Return the pages changed since the configuration had this checksum, or None if that is unknown."""
+        names: set[str] = set()
+        if checksum == self.checksum:
+            return names
+        for name, before in reversed(self._changes):
+            names.add(name)
+            if before == checksum:
+                return names
+        return None
 
     def protecting_pages(self) -> list[str]:
         """Return the names of the records for which `protects_pages` is true."""

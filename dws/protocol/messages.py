@@ -570,6 +570,9 @@ class List(_Message, tag="list"):
     delimiter. A folder counts as one entry, and is returned only if its own name sorts after `after`.
 
     With `suffix`, the balancer may leave out pages whose names do not end with it. The client must filter.
+
+    A request for the whole configuration may give the checksum of an earlier one as `since`. If the balancer
+    remembers that checksum, it replies with only the changes.
     """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
@@ -577,6 +580,7 @@ class List(_Message, tag="list"):
     limit: Annotated[int, Meta(ge=1, le=limits.LIST_MAX_ENTRIES)]
     delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
     suffix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
+    since: U64 | None = None
 
 
 class Listing(_Message, tag="listing"):
@@ -586,6 +590,9 @@ class Listing(_Message, tag="listing"):
     more: bool
     folders: Annotated[list[Name], Meta(max_length=limits.LIST_MAX_ENTRIES)] = []
     delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
+    config: U64 | None = None  # the checksum of the configuration, if that is what was listed
+    # If not None, `records` has only the pages written after the request's `since`. These were deleted.
+    gone: Annotated[list[Name], Meta(max_length=limits.LIST_MAX_ENTRIES)] | None = None
 
     @property
     def last(self) -> str:

@@ -15,10 +15,9 @@ from dws.client.operation import SimpleRequest
 from dws.client.tunnel import Identity
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
-from dws.protocol.messages import ABSENT, FolderUsage, List, Listing, PageStat, Record, Usage
+from dws.protocol.messages import ABSENT, FolderUsage, List, Listing, Locate, PageStat, Record, Usage
 from dws.protocol.names import (
     ALL_KINDS,
-    CONFIG_PREFIX,
     RESERVATIONS_PREFIX,
     S3_BUCKETS,
     Kinds,
@@ -26,7 +25,7 @@ from dws.protocol.names import (
 )
 from dws.sdk.inputs.arguments import check_listing
 from dws.sdk.transport.dispatcher import Dispatcher
-from dws.sdk.transport.pager import Pager
+from dws.sdk.transport.pager import Pager, read_config
 
 if TYPE_CHECKING:
     from dws.tenancy.config import ClusterConfig
@@ -46,7 +45,6 @@ class _Client(Protocol):
     def _deadline(self) -> float: ...
     async def listing(self, prefix: str, *, limit: int) -> Listing: ...
     async def ping(self) -> int: ...
-    async def private_prefixes(self) -> tuple[str, ...]: ...
     async def stat(self, names: Iterable[str]) -> list[PageStat | None]: ...
 
 
@@ -118,10 +116,23 @@ class Internals:
         return [it for it in map(setting_of, await self.records(prefix)) if isinstance(it, kind)]
 
     async def config(self) -> "ClusterConfig":
-        """Return the cluster's whole configuration."""
+        """Return the cluster's whole configuration, with every change that was complete before this call.
+
+        It costs one request, and a second one for the pages that have changed since the last call. Callers
+        share the result, so they must not modify it.
+        """
         from dws.tenancy.config import ClusterConfig
 
-        return ClusterConfig(await self.records(CONFIG_PREFIX), await self._client.private_prefixes())
+        runner = self.runner
+        located = await self.call(Locate([], runner.directory.table))
+        with runner.lock:
+            runner.directory.learn(located)
+        config = runner.last_config or ClusterConfig()
+        if config.checksum != located.config:
+            config = await read_config(self.call, config)
+        # Concurrent callers may store an older one. That is harmless, because each call checks the checksum.
+        runner.last_config = config = config.with_private(runner.directory.private)
+        return config
 
     async def app_paths(self, site: str) -> list[str]:
         """Return the site-relative prefix, such as `/api/`, of each running or stopped app in a site."""

@@ -161,6 +161,12 @@ class ClusterConfig:
         ClusterConfig._store(after, pages)
         return after
 
+    def with_private(self, private: tuple[str, ...]) -> "ClusterConfig":
+        """Return the same records with this value of the balancer's `private` setting."""
+        if private == self.private:
+            return self
+        return ClusterConfig((), private, has_keys=self._has_keys).with_pages(self.pages)
+
     def changed(self, **indexes: object) -> "ClusterConfig":
         """Return a copy with other indexes, such as `passwords`, for the review of a change."""
         after = copy(self)

@@ -12,13 +12,12 @@ from typing import Final
 
 from dws.client.lookup import Lookup
 from dws.errors import DwsError, TryAgain, Unreachable
-from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Listing
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
-from dws.sdk.transport.pager import Pager
+from dws.sdk.transport.pager import read_config
 from dws.tenancy.config import ClusterConfig
 
 _log = logging.getLogger("dws.http.config")
@@ -43,7 +42,6 @@ class ConfigWatch:
         self.listeners: list[Callable[[ClusterConfig], None]] = []
         """The functions that get each new configuration before any request is served by it."""
         self._calls = calls
-        self._has_keys = has_keys
         self._lookups = lookups
         self._lease = LeaseKeeper(calls, balancer, only_config=True)
         self._confirmed = _UNCONFIRMED
@@ -140,10 +138,8 @@ class ConfigWatch:
         return reply
 
     async def _read(self, number: int, may_skip: bool) -> None:
-        pager = Pager(self._ask_listing, List(CONFIG_PREFIX, "", LIST_MAX_ENTRIES))
-        records = [] if may_skip else [record async for record in pager.records()]
-        private = self._calls.directory.private
-        config = ClusterConfig(records, private, has_keys=self._has_keys)
+        config = self.config if may_skip else await read_config(self._ask_listing, self.config)
+        config = config.with_private(self._calls.directory.private)
         if not self._is_known(config.checksum, config.private):
             for prefix, page in sorted(config.withheld.items() - self.config.withheld.items()):
                 _log.error("not serving %a, because this version of dws cannot read %a", prefix, page)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from copy import copy
 from functools import partial
 from math import inf
-from typing import Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import zmq
 
@@ -31,6 +31,9 @@ from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, Un
 from dws.protocol import messages
 from dws.protocol.messages import Error
 from dws.sdk.transport.leader_discovery import LeaderDiscovery
+
+if TYPE_CHECKING:
+    from dws.tenancy.config import ClusterConfig
 
 _SILENCE_S: Final = 2.0
 #: How long to wait for a reply before checking whether the key is rejected: on first use, and later.
@@ -91,6 +94,8 @@ class Dispatcher(ABC):
         self.balancers = balancers
         self.directory = directory
         self.closed = False
+        self.last_config: ClusterConfig | None = None
+        """A configuration that was read on these connections, so that the next read fetches only changes."""
         self.on_balancer_request: Callable[[object], None] | None = None
         self.on_protection: Callable[[], None] | None = None
         self.on_warning: Callable[[str], None] = logging.getLogger("dws.client").warning

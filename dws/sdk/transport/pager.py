@@ -6,13 +6,17 @@ those kinds costs at most one request, however many pages it has.
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
 
 from msgspec.structs import replace
 
+from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Listing, Record, VersionList, Versions
-from dws.protocol.names import ALL_KINDS, Kinds, kind_of, unwanted_folder
+from dws.protocol.names import ALL_KINDS, CONFIG_PREFIX, Kinds, kind_of, unwanted_folder
 from dws.sdk.transport.thread_runner import complete
+
+if TYPE_CHECKING:
+    from dws.tenancy.config import ClusterConfig
 
 _Request = TypeVar("_Request", List, Versions)
 _Reply = TypeVar("_Reply", Listing, VersionList)
@@ -109,3 +113,18 @@ class VersionPager(_Paging[Versions, VersionList]):
 
     async def next_records(self) -> list[Record]:
         return [it.record for it in (await self.next()).versions if it.record]
+
+
+async def read_config(ask: Callable[[List], Awaitable[Listing]], known: "ClusterConfig") -> "ClusterConfig":
+    """Return the current configuration. If the balancer remembers `known`, it sends only what has changed."""
+    request = List(CONFIG_PREFIX, "", LIST_MAX_ENTRIES, since=known.checksum)
+    first = await (pager := Pager(ask, request)).next()
+    if first.gone is not None:
+        return known.updated(first.records, first.gone)
+    pages = first.records + [it async for it in pager.records()]
+    config = known.updated(pages, known.pages.keys() - {it.name for it in pages})
+    if first.config in (None, config.checksum):
+        return config
+    # Pages changed between two replies. The balancer would not recognize the checksum of that mixture.
+    changes = await ask(replace(request, since=first.config))
+    return config if changes.gone is None else config.updated(changes.records, changes.gone)
