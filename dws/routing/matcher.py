@@ -543,7 +543,12 @@ class _Matcher:
 
         Only the backend's prefix is published. If a reading leaves it, the backend gets the normalized path.
         """
-        prefix = self._table.path_of(action.backend)
+        prefix, proxy = self._table.path_of(action.backend), action.backend.proxy
+        if proxy and proxy.base_path and is_ambiguous(unquote(action.raw_path or self._visit.raw_path)):
+            # With `..`, the upstream could take the path for one outside its base path.
+            if is_ambiguous(action.path):
+                return _AMBIGUOUS
+            action = replace(action, raw_path=url_path(action.path))
 
         def readings_within(raw_path: str) -> set[str] | None:
             found = other_readings(raw_path, unquote(raw_path))

@@ -4,20 +4,20 @@ A group owns the data of its accounts, and each change to the list of groups mov
 therefore a configuration record, which does not depend on the processes that happen to run.
 
 Every gateway and every app process must find the same account for a request, and the same owner for it, in
-every release. A change to either rule would move accounts away from their data.
+every release. A change to either rule would move accounts away from their data. Proxies use the same rules.
 """
 
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import unquote_to_bytes
 
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, NotConfigured, Refused
-from dws.protocol.messages import AppRequest
+from dws.protocol.addresses import split_netloc
 from dws.tenancy.records import AppGroups
 from dws.tenancy.records.app_groups import command_for, groups_in_use
 
@@ -116,7 +116,15 @@ def checked_hash_by(text: str) -> str:
     return f"{source}:{name.lower() if source == 'header' else name}"
 
 
-def group_of(request: AppRequest, hash_by: str, groups: tuple[str, ...]) -> str:
+class Hashed(Protocol):
+    """The parts of a request that can name an account. `client` is the visitor's address and port."""
+
+    client: str
+    query: str
+    headers: list[tuple[str, str]]
+
+
+def group_of(request: Hashed, hash_by: str, groups: tuple[str, ...]) -> str:
     """Return the group that owns a request's account, or "" if the request names no account.
 
     Raises BadRequest if it names accounts of several groups, because an app might act on any of them.
@@ -132,7 +140,16 @@ def owner_of(account: bytes, groups: tuple[str, ...]) -> str:
     return _rendezvous(groups).owner(account)
 
 
-@lru_cache(maxsize=256)
+def ranking_of(request: Hashed, hash_by: str, names: tuple[str, ...]) -> Sequence[str]:
+    """Return the names in the order in which a sticky session prefers them, or none without a session.
+
+    Of several values, the first counts. Browsers repeat a cookie that was set for several paths.
+    """
+    session = next(filter(None, _accounts(request, hash_by)), None)
+    return _rendezvous(names).owners(session, len(names)) if session else ()
+
+
+@lru_cache(maxsize=1024)
 def _rendezvous(groups: tuple[str, ...]) -> "Rendezvous":
     # Imported on demand, because hashlib would load OpenSSL into every node.
     from patterns.rendezvous import Rendezvous
@@ -140,8 +157,10 @@ def _rendezvous(groups: tuple[str, ...]) -> "Rendezvous":
     return Rendezvous(dict.fromkeys(groups, 1.0))
 
 
-def _accounts(request: AppRequest, hash_by: str) -> Iterable[bytes]:
+def _accounts(request: Hashed, hash_by: str) -> Iterable[bytes]:
     source, _, name = hash_by.partition(":")
+    if source == "ip":
+        return [split_netloc(request.client)[0].encode()]
     if source == "header":
         return _header_values(request, name)
     wanted = name.encode()
@@ -152,5 +171,5 @@ def _accounts(request: AppRequest, hash_by: str) -> Iterable[bytes]:
     return (unquote_to_bytes(value) for key, _, value in fields if unquote_to_bytes(key) == wanted)
 
 
-def _header_values(request: AppRequest, name: str) -> Iterator[bytes]:
+def _header_values(request: Hashed, name: str) -> Iterator[bytes]:
     return (value.encode("latin-1").strip() for key, value in request.headers if key == name)

@@ -265,6 +265,14 @@ def test_home_page_does_not_publish_the_bucket_of_a_proxy_that_has_been_down_for
     assert [type(shop.ask(it).action) for it in ("/", "/pay.csv")] == [kind, kind]
 
 
+@pytest.mark.parametrize(
+    ("raw_path", "sent"), [("/a%2Fb", ""), ("/../admin", "/admin"), ("/a/%2e%2e/b", "/b"), ("/..;/x", None)]
+)
+def test_path_cannot_leave_the_base_path_of_a_proxy_with_its_own_record(raw_path, sent):
+    action = Shop(Proxy(HOST, base_path="/v1")).ask(raw_path).action
+    assert action.status == 400 if sent is None else action.raw_path == sent
+
+
 def test_domain_without_a_site_is_matched_without_a_question():
     password = SitePassword("/_dws/domains/git.test/api/admin/", "ann")
     domains = Domain("git.test", is_for_proxies=True), Domain("old.test", redirect_to="https://git.test")

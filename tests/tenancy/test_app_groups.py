@@ -14,6 +14,7 @@ from dws.tenancy.app_groups import (
     checked_hash_by,
     group_of,
     owner_of,
+    ranking_of,
     with_groups,
     without_groups,
 )
@@ -50,6 +51,32 @@ def group_for(hash_by, text):
 )
 def test_each_spelling_of_an_account_has_the_same_owner(hash_by, text, account):
     assert group_for(hash_by, text) == (owner_of(account.encode(), MANY) if account else "")
+
+
+def ranking_for(hash_by, names, client="", query=""):
+    return list(ranking_of(AppRequest(0, "GET", "http", "", client, "", "/", query, []), hash_by, names))
+
+
+def test_session_keeps_its_order_of_the_other_upstreams_when_one_is_added():
+    firsts = set()
+    for query in (f"user={it}" for it in range(100)):
+        larger = ranking_for("query:user", ("d", "c", "b", "a"), query=query)
+        assert [it for it in larger if it != "d"] == ranking_for("query:user", ("a", "b", "c"), query=query)
+        firsts.add(larger[0])
+    assert firsts == {*"abcd"}
+
+
+@pytest.mark.parametrize(
+    ("hash_by", "client", "query", "session"),
+    [
+        ("ip", "192.0.2.7:5001", "", b"192.0.2.7"),
+        ("ip", "[2001:db8::1]:0", "", b"2001:db8::1"),
+        ("query:user", "", "user=&user=a&user=b", b"a"),
+        ("query:user", "", "other=a", None),
+    ],
+)
+def test_session_is_the_first_value_or_the_address_without_its_port(hash_by, client, query, session):
+    assert ranking_for(hash_by, MANY, client, query)[:1] == ([owner_of(session, MANY)] if session else [])
 
 
 def test_request_with_accounts_of_two_groups_is_refused():

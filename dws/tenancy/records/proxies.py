@@ -109,6 +109,11 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
         return f"{self.host}{self.path}#{self.tag}" if self.tag else self.host + self.path
 
     @property
+    def groups(self) -> tuple[str, ...]:
+        """The groups among which its accounts are divided, if any."""
+        return tuple(sorted({it.group for it in self.upstreams if it.group}))
+
+    @property
     def scope(self) -> str:
         """The prefix under which its traffic is counted."""
         return domain_scope(self.name)

@@ -1,7 +1,7 @@
 """Carries connections between a gateway and the upstreams that only another host can reach.
 
 Both sides use TLS with certificates that they derive from the cluster's node keys. The caller sends a JSON
-line with the proxy's name and the upstream's URL, and the other host answers with a line that holds an
+line with the proxy's key and the upstream's URL, and the other host answers with a line that holds an
 `UpstreamReport`. If its state is `up`, all further bytes are those of the connection to the upstream.
 
 A closure alert of TLS passes on the end of one direction, and the caller then closes the connection. If the
@@ -64,7 +64,7 @@ _Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
 class HostLink:
     """Connects to the upstreams of other hosts, and accepts those hosts' connections to this host's.
 
-    `connect_own` opens the connection to a local upstream, given a proxy's name and the upstream's URL.
+    `connect_own` opens the connection to a local upstream, given a proxy's key and the upstream's URL.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class HostLink:
         self._served: set[asyncio.Task[None]] = set()
         self._active_at = 0.0
 
-    async def connect(self, host: Host, name: str, url: str) -> UpstreamConnection:
+    async def connect(self, host: Host, key: str, url: str) -> UpstreamConnection:
         """Return a connection to another host's upstream. Raises NotConnected."""
         try:
             address, (tls, _) = Upstream("https", str(host.proxy_link)), await self._contexts()
@@ -89,7 +89,7 @@ class HostLink:
         except NotConnected as error:
             raise NotConnected(f"its host is unreachable at {host.proxy_link}: {error}") from None
         try:
-            connection.write(msgspec.json.encode((name, url)) + b"\n")
+            connection.write(msgspec.json.encode((key, url)) + b"\n")
             report = await _read_line(connection, UpstreamReport)
             if report.state != UP:
                 raise NotConnected(report.text, report.state)
@@ -174,10 +174,10 @@ class HostLink:
         self._active_at = monotonic()
         with Claim(self._budget, 0, "other hosts") as claim:
             try:
-                name, url = await _read_line(peer, tuple[str, str])
+                key, url = await _read_line(peer, tuple[str, str])
                 if not claim.try_add(_CONNECTION_BYTES):
                     raise NotConnected("the gateway of its host has no memory left for another connection")
-                upstream = await self._connect_own(name, url)
+                upstream = await self._connect_own(key, url)
             except NotConnected as error:
                 peer.write(msgspec.json.encode(error.report) + b"\n")
                 await asyncio.sleep(CONNECT_TIMEOUT_S)  # the caller closes first

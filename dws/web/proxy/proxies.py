@@ -3,8 +3,9 @@
 import asyncio
 import logging
 import os
+import shlex
 import socket
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -19,7 +20,7 @@ from dws.primitives.cache import Section
 from dws.protocol.limits import KIB, PROXIES_MAX
 from dws.protocol.messages import ProxyReport
 from dws.routing.proxies import all_relayed
-from dws.routing.rules import Login
+from dws.routing.rules import LOGIN, Login
 from dws.runtime.endpoints import BEATS_OFFSET
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
@@ -27,14 +28,22 @@ from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream, why_forbidden
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.web.base.content.conditional import private_headers
 from dws.web.base.content.reasons import explain
 from dws.web.base.link import ClusterLink
 from dws.web.base.verdicts import Streak
 from dws.web.proxy.connection import Dialer, NotConnected, UpstreamConnection, UpstreamError
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.relay import Relay
-from dws.web.proxy.request_head import HeaderChanges, Request, changed_headers
-from dws.web.proxy.translate import AppRoute, for_error_page, forwarded_request
+from dws.web.proxy.request_head import HeaderChanges, Request, changed_headers, filled
+from dws.web.proxy.translate import (
+    AppRoute,
+    for_error_page,
+    forwarded_request,
+    has_placeholders,
+    names_visitor,
+    placeholder_values,
+)
 from dws.web.proxy.visitor import TIMEOUT_S, Answer, HttpVisitor, question_headers, withheld_headers
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import upgrade_of
@@ -61,7 +70,7 @@ _TITLES: Final = {502: "Bad gateway", 503: "Service unavailable", 504: "Gateway 
 
 
 class Connector:
-    """The connections of one process to upstreams. `record_of` returns the proxy with a name, or None."""
+    """The connections of one process to upstreams. `record_of` returns the proxy with a key, or None."""
 
     def __init__(
         self, link: ClusterLink, memory: AppMemory, record_of: Callable[[str], Proxy | None]
@@ -77,7 +86,7 @@ class Connector:
     async def connect(self, proxy: Proxy, upstream: ProxyUpstream) -> UpstreamConnection:
         """Open a connection. Raises NotConnected."""
         if proxy.sealed_headers:
-            remedy = f"give them again with `dws proxy set {proxy.name} --request-header`"
+            remedy = f"give them again with `dws proxy set {shlex.quote(proxy.name)} --request-header`"
             raise NotConnected(f"the proxy's request headers were encrypted for another key file; {remedy}")
         self._read_roster()
         if upstream.host_id in ("", self._link.host_id):
@@ -86,7 +95,9 @@ class Connector:
         if self._roster is None:
             raise NotConnected("only the gateways of `dws host run` can reach the upstream of a host")
         if (host := self._roster.host(upstream.host_id)) is None:
-            remedy = f"run `dws proxy set {proxy.name} URL`" if type(proxy) is Proxy else "change `on`"
+            remedy = f"run `dws proxy set {shlex.quote(proxy.name)} URL`"
+            if proxy.label.startswith(LOGIN):
+                remedy = "change the `on` of its rule"
             raise NotConnected(f"its host is no longer in the cluster; {remedy}")
         return await self._host_link().connect(host, proxy.key, upstream.url)
 
@@ -121,10 +132,10 @@ class Connector:
             )
         return self._hosts
 
-    async def _connect_own(self, name: str, url: str) -> UpstreamConnection:
+    async def _connect_own(self, key: str, url: str) -> UpstreamConnection:
         """Connect for another host, which can reach only what an admin has configured for this one."""
         await self._link.watch.recent()
-        proxy = self._record_of(name)
+        proxy = self._record_of(key)
         for upstream in proxy.upstreams if proxy else ():
             if proxy and (upstream.url, upstream.host_id) == (url, self._link.host_id):
                 return await self.connect(proxy, upstream)
@@ -185,7 +196,7 @@ class _Entry(Struct):
 
 
 class Proxies:
-    """The relays of one process, by the name of their proxy. Use it only on the event loop's thread.
+    """The relays of one process, by the key of their proxy. Use it only on the event loop's thread.
 
     Args:
         own_origins: Like `proxies`, this determines the scheme and the client's address that upstreams see.
@@ -203,6 +214,7 @@ class Proxies:
         self._memory = memory
         self._count = count
         self._records: dict[str, Proxy] = {}
+        self._with_placeholders: set[str] = set()
         self._entries: dict[str, _Entry] = {}
         self._removed: list[Relay] = []
         """The relays of removed proxies that still have requests."""
@@ -219,10 +231,14 @@ class Proxies:
         self._config = config
         self._records.clear()
         self._records |= {it.key: self._unsealed(it) for it in all_relayed(config)}
-        for name, entry in list(self._entries.items()):
-            if (record := self._records.get(name)) is None:
+        self._with_placeholders = {
+            key for key, it in self._records.items()
+            if has_placeholders(it.request_headers, it.response_headers)
+        }  # fmt: skip
+        for key, entry in list(self._entries.items()):
+            if (record := self._records.get(key)) is None:
                 self._load_error_page(entry, None)
-                self._removed.append(self._entries.pop(name).relay)
+                self._removed.append(self._entries.pop(key).relay)
                 entry.relay.end_streams()
             elif record != entry.relay.proxy:
                 entry.relay.configure(record)
@@ -245,19 +261,31 @@ class Proxies:
         """Return the results of each proxy's requests, with the upstreams in the order of `reports`."""
         return {it.relay.proxy.name: it.relay.streaks() for it in self._entries.values()}
 
-    def announce(self, exchange: Exchange, name: str) -> None:
-        """Give a proxy's response headers to any response that dws itself will send to this request."""
-        exchange.is_for_app = True
-        if (record := self._records.get(name)) is not None and record.response_headers:
-            exchange.amend_headers = partial(_own_headers, record.response_headers)
+    def announce(self, exchange: Exchange, key: str, host: str, is_https: bool) -> Mapping[str, str] | None:
+        """Give a proxy's response headers to any response that dws itself will send to this request.
 
-    async def serve(self, exchange: Exchange, name: str, route: AppRoute, *, hides_credentials: bool) -> None:
+        Return the values of the placeholders, if the proxy's headers have any.
+        """
+        exchange.is_for_app, values = True, None
+        if key in self._with_placeholders:
+            address = self._proxies.address(exchange.connection.host, exchange.known)
+            values = placeholder_values(address.text, host, is_https)
+        if (record := self._records.get(key)) is not None and record.response_headers:
+            exchange.amend_headers = partial(_own_headers, record.response_headers, values or {})
+        return values
+
+    async def serve(self, exchange: Exchange, key: str, route: AppRoute, *, hides_credentials: bool) -> None:
         """Relay an authorized request. This needs no asyncio task. Raises HttpError or ClientGone."""
-        if (record := self._records.get(name)) is None:
+        if (record := self._records.get(key)) is None:
             _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
-        entry, visitor = self._entries.get(name) or self._entry(record), None
-        head = self._head(exchange, record.path, hides_credentials, route.vouched, route.request_headers)
+        entry, visitor = self._entries.get(key) or self._entry(record), None
+        head = self._head(
+            exchange, record.path, hides_credentials, route.vouched, route.request_headers, route.values
+        )
+        if route.values:
+            route = replace(route, is_private=route.is_private or names_visitor(record.response_headers))
+            record = replace(record, response_headers=dict(filled(record.response_headers, route.values)))
         request = replace(head, method=exchange.method, path=route.path, target=route.target(exchange))
         request.base_path = record.base_path
         if exchange.known.upgrade:
@@ -321,17 +349,17 @@ class Proxies:
 
     def _head(
         self, exchange: Exchange, root: str, hides_credentials: bool, vouched: HeaderChanges | None,
-        changes: HeaderChanges | None = None,
+        changes: HeaderChanges | None = None, values: Mapping[str, str] | None = None,
     ) -> Request:  # fmt: skip
         """Return the shared template of a request. Clients repeat their headers, so the result is cached."""
         key = (
             exchange.head_key, root, hides_credentials, tuple(vouched.items()) if vouched else (),
-            tuple(changes.items()) if changes else (),
+            tuple(changes.items()) if changes else (), tuple(values.values()) if values else (),
         )  # fmt: skip
         if (head := self._heads.get(key)) is None:
             origins, proxies = self._own_origins, self._proxies
             head = forwarded_request(exchange, root, "", origins, proxies, hides_credentials, vouched)
-            head.spelling, head.changes = exchange.spelling, changes
+            head.spelling, head.changes, head.values = exchange.spelling, changes, values
             # The key, the decoded headers and the serialized ones each hold a copy.
             texts = (name + (it or "") for name, it in (*exchange.headers.items(), *key[3], *key[4]))
             self._heads.put(key, head, _HEAD_BYTES + sum(_FIELD_BYTES + 3 * len(it) for it in texts))
@@ -375,8 +403,9 @@ class Proxies:
             entry.error_page = b""
 
 
-def _own_headers(changes: HeaderChanges, headers: Headers) -> Headers:
-    return changed_headers(headers, for_error_page(changes))
+def _own_headers(changes: HeaderChanges, values: Mapping[str, str], headers: Headers) -> Headers:
+    headers = changed_headers(headers, filled(for_error_page(changes), values))
+    return private_headers(headers) if names_visitor(changes) else headers
 
 
 def _warn(entry: _Entry, exchange: Exchange, cause: str) -> None:

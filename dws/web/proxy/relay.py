@@ -5,14 +5,14 @@ Guarantees
   - A request that an upstream may have received is not repeated. The exception is a GET, HEAD or OPTIONS
     request without a body whose connection closes before any response (RFC 9112, 9.3.1).
   - Bodies are streamed at the speed of the slower side, and a truncated body never looks complete.
-  - A change of the settings interrupts no request.
+  - A change of the settings interrupts no request. It ends only the streams of accounts that change groups.
 """
 
 import asyncio
 import logging
 import re
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import closing, suppress
 from math import inf
 from time import monotonic
@@ -20,10 +20,12 @@ from typing import Final, Protocol, TypeVar
 
 from msgspec import Struct
 
+from dws.errors import BadRequest
 from dws.protocol.addresses import url_path
 from dws.protocol.app_streams import PART_MIN_BYTES, can_reconnect, is_event_stream
 from dws.protocol.limits import KIB
 from dws.protocol.messages import DOWN, UNKNOWN, UP, UpstreamReport
+from dws.tenancy.app_groups import group_of, ranking_of
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
 from dws.web.base.verdicts import Streak, is_failure
@@ -35,11 +37,12 @@ from dws.web.proxy.connection import (
     UpstreamConnection,
     UpstreamError,
 )
-from dws.web.proxy.request_head import Request, request_head
+from dws.web.proxy.request_head import Request, all_changes, changed_headers, request_head
+from dws.web.proxy.translate import placeholder_values
 from dws.web.proxy.upstream_set import PROBE_EVERY_S, UpstreamSet
 from dws.web.server.exchange import PassOn
 from dws.web.server.forwarding import SAFE_METHODS
-from dws.web.server.headers import HttpError
+from dws.web.server.headers import Headers, HttpError
 from dws.web.server.writer import ClientGone
 
 _LAST_CHUNK: Final = b"0\r\n\r\n"
@@ -55,6 +58,8 @@ CHECK_EVERY_S: Final = 0.5
 ABANDONED_AFTER_S: Final = 2.0
 #: How long a probe's response is shown. Without a health path, no later probe would replace it.
 ANSWER_SHOWN_S: Final = 60.0
+#: How long the stream of a moved account may continue if its client cannot reconnect. Apps have the same.
+MOVED_GRACE_S: Final = 30.0
 
 _T = TypeVar("_T")
 
@@ -102,7 +107,14 @@ class Visitor(Protocol):
 class Call:
     """A request in progress. `request.data` is the whole body, unless `request.more` is set."""
 
-    __slots__ = ("_deadline", "_timeout_s", "_upload", "connection", "is_stream", "request", "visitor")
+    __slots__ = (
+        "_deadline", "_timeout_s", "_upload", "closes_at", "connection", "group", "is_stream", "request",
+        "visitor",
+    )  # fmt: skip
+
+    #: Only a stream has these: the group of its upstream, and the time at which it is aborted.
+    group: str
+    closes_at: float
 
     def __init__(self, request: Request, visitor: Visitor, timeout_s: float) -> None:
         self.request = request
@@ -186,6 +198,8 @@ class Call:
             connection.abort(ClientGone())
         elif not connection.status and self._deadline is not None and now >= self._deadline:
             connection.abort(UpstreamError(f"it did not respond within {self._timeout_s:g} s", 504))
+        elif self.is_stream and now >= self.closes_at:
+            connection.abort(UpstreamError("its account has moved to another group", 503))
 
     def end_stream(self) -> None:
         """End a stream without an error, if its client can reconnect."""
@@ -263,13 +277,15 @@ async def _home_status(proxy: Proxy, upstream: ProxyUpstream, connect: Connect) 
 
 
 def _home_of(proxy: Proxy) -> str:
-    return "/" if proxy.strip_prefix else url_path(f"{proxy.path}/")
+    return proxy.base_path + ("/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
 
 
 def _probe_head(proxy: Proxy, upstream: ProxyUpstream, target: str) -> bytes:
     headers = [("user-agent", "dws-probe"), ("connection", "close")]
     request = Request("GET", "", "" if "*" in proxy.host else proxy.host, "", "", "", headers, target=target)
-    return request_head(request, parse_upstream(upstream.url, tls_name=proxy.tls_name), proxy.request_headers)
+    address = parse_upstream(upstream.url, tls_name=proxy.tls_name)
+    request.values = placeholder_values("127.0.0.1", request.host or address.host, is_https=True)
+    return request_head(request, address, proxy.request_headers)
 
 
 async def _ask(
@@ -319,6 +335,14 @@ class _Server(Struct, eq=False):
     """When it last began a response, unless a connection has failed since."""
 
 
+class _Hashed(Struct):
+    """What `hash_by` sees of a request: as for an app, its headers after all changes."""
+
+    client: str
+    query: str
+    headers: Headers
+
+
 class Relay:
     """The relay of one proxy. `name` is for the log. Use it only on the event loop's thread."""
 
@@ -347,7 +371,12 @@ class Relay:
         self._addresses = {
             it.url: parse_upstream(it.url, proxy.strip_prefix, proxy.tls_name) for it in proxy.upstreams
         }
-        self._upstreams.configure(servers, monotonic())
+        self._groups = proxy.groups if proxy.hash_by else ()
+        # A host's name outlasts a reinstallation, unlike its id.
+        self._ranked = {f"{it.upstream.url} {it.upstream.host_name}": it for it in servers}
+        self._upstreams.configure(servers, monotonic(), {it: it.upstream.group for it in servers})
+        for call in self._calls:
+            self._end_if_moved(call)
         self._schedule(monotonic())
 
     def reports(self) -> tuple[UpstreamReport, ...]:
@@ -377,10 +406,11 @@ class Relay:
         try:
             # Each upstream may fail on a reused connection and on a new one, and then one may restart.
             for _ in range(2 * len(self.proxy.upstreams) + 1):
-                server = self._upstreams.choose(now, dropped_by) or await self._wait_for_upstream(may_wait)
+                server = self._choose(request, now, dropped_by)
+                server = server or await self._wait_for_upstream(request, may_wait)
                 if await self._try(call, server, dropped_by):
                     return
-            raise self._outage()
+            raise self._outage(self._group_of(request))
         finally:
             self._calls.discard(call)
 
@@ -408,16 +438,48 @@ class Relay:
     def is_busy(self) -> bool:
         return bool(self._calls)
 
-    async def _wait_for_upstream(self, may_wait: bool) -> _Server:
-        while (server := self._upstreams.choose(monotonic())) is None:
-            if not (may_wait and self._wake_at > -inf and self._upstreams.awaits_restart(monotonic())):
-                raise self._outage()
+    def _choose(self, request: Request, now: float, excluded: Sequence[_Server] = ()) -> _Server | None:
+        """Return the upstream for a request, or None. Raises HttpError."""
+        if not self.proxy.hash_by:
+            return self._upstreams.choose(now, excluded)
+        if self._groups:
+            return self._upstreams.choose(now, excluded, self._group_of(request))
+        ranking = ranking_of(self._hashed(request), self.proxy.hash_by, tuple(self._ranked))
+        ranks = {self._ranked[name]: rank for rank, name in enumerate(ranking)}
+        return self._upstreams.choose(now, excluded, ranks=ranks)
+
+    def _group_of(self, request: Request) -> str:
+        """Return the group of a request's account, or "" if any upstream will do. Raises HttpError."""
+        try:
+            return group_of(self._hashed(request), self.proxy.hash_by, self._groups) if self._groups else ""
+        except BadRequest as error:
+            raise HttpError(400, str(error)) from None
+
+    def _hashed(self, request: Request) -> _Hashed:
+        changes = all_changes(request, self.proxy.request_headers)
+        headers = changed_headers(request.headers, changes) if changes else request.headers
+        return _Hashed(request.client, request.target.partition("?")[2], headers)
+
+    def _end_if_moved(self, call: Call) -> None:
+        """End a stream whose account no longer belongs to the group of its upstream."""
+        with suppress(HttpError):
+            if not call.is_stream or self._group_of(call.request) in ("", call.group):
+                return
+        call.closes_at = min(call.closes_at, monotonic() + MOVED_GRACE_S)
+        call.end_stream()
+
+    async def _wait_for_upstream(self, request: Request, may_wait: bool) -> _Server:
+        while (server := self._choose(request, monotonic())) is None:
+            group = self._group_of(request)
+            if not (may_wait and self._wake_at > -inf and self._upstreams.awaits_restart(monotonic(), group)):
+                raise self._outage(group)
             self._wait_ended.clear()
             await self._wait_ended.wait()
         return server
 
-    def _outage(self) -> NotConnected:
-        causes = (f"{it.upstream.label}: {report.text}" for it, report in self._upstreams.reports.items())
+    def _outage(self, group: str) -> NotConnected:
+        reports = ((it.upstream, report) for it, report in self._upstreams.reports.items())
+        causes = (f"{it.label}: {report.text}" for it, report in reports if group in ("", it.group))
         return NotConnected(f"no upstream is available ({'; '.join(causes)})", status=503)
 
     async def _try(self, call: Call, server: _Server, dropped_by: list[_Server]) -> bool:
@@ -439,6 +501,8 @@ class Relay:
                 # An idle stream is no load, and must not turn all other requests away from its upstream.
                 self._upstreams.ended(server)
                 self._note_status(call, server, connection.status)
+                call.group, call.closes_at = server.upstream.group, inf
+                self._end_if_moved(call)
                 if self._is_ending:
                     call.end_stream()
             await call.relay_response(connection)
@@ -461,7 +525,7 @@ class Relay:
                     return False
                 # Only the probe decides on its health, because this request may be the cause.
                 dropped_by.append(server)
-                if is_safe and self._upstreams.usable(dropped_by):
+                if is_safe and self._upstreams.usable(dropped_by, self._group_of(request)):
                     return False
             text = f"the upstream {server.upstream.label} failed: {error}"
             raise UpstreamError(text, error.status) from None
@@ -531,7 +595,8 @@ class Relay:
         return task
 
     def _schedule(self, now: float) -> None:
-        if not self._upstreams.awaits_restart(now):
+        # The waiting requests may be for any of the groups, so each checks its own.
+        if self._groups or not self._upstreams.awaits_restart(now):
             self._wait_ended.set()
         is_in_use = self._calls or any(it.idle for it in self._upstreams.reports)
         wake_at = min(self._upstreams.wake_at(), now + CHECK_EVERY_S if is_in_use else inf)

@@ -31,6 +31,7 @@ class Request(Struct):
     Attributes:
         vouched: The names of the headers that dws itself has set, and that an upstream may therefore trust.
         changes: What a domain's rules do to the other headers.
+        values: What the placeholders in the proxy's own header changes stand for, if it has any.
         base_path: What precedes the path that the upstream gets.
         own_headers: The headers that dws adds to this one request.
         serialized: The proxy's changes and the other headers after them, by Host header and `strip_prefix`.
@@ -52,6 +53,7 @@ class Request(Struct):
     spelling: Spelling = field(default_factory=Spelling)
     vouched: Container[str] = ()
     changes: HeaderChanges | None = None
+    values: Mapping[str, str] | None = None
     base_path: str = ""
     own_headers: tuple[tuple[str, str], ...] = ()
     serialized: dict[tuple[str, bool], tuple[HeaderChanges, str]] = field(default_factory=dict)
@@ -62,6 +64,22 @@ def changed_headers(headers: Headers, changes: HeaderChanges) -> Headers:
     names = set(map(folded, changes))
     kept = [it for it in headers if folded(it[0]) not in names]
     return kept + [(name, it) for name, it in changes.items() if it is not None]
+
+
+def filled(changes: HeaderChanges, values: Mapping[str, str]) -> HeaderChanges:
+    """Return changes of headers with the values of their placeholders."""
+    for placeholder, value in values.items():
+        changes = {name: it and it.replace(placeholder, value) for name, it in changes.items()}
+    return changes
+
+
+def all_changes(request: Request, changes: HeaderChanges) -> HeaderChanges:
+    """Return what a proxy's own `changes`, and then its domain's rules, do to a request's headers."""
+    if request.values:
+        changes = filled(changes, request.values)
+    if not request.changes:
+        return changes
+    return {**changes, **{name: it for name, it in request.changes.items() if name not in request.vouched}}
 
 
 def upstream_target(request: Request, strip_prefix: bool) -> str:
@@ -125,10 +143,7 @@ def _header_lines(request: Request, host: str, strip_prefix: bool, changes: Head
         ("X-Forwarded-Prefix", quote(request.root, _IN_PATH) if strip_prefix else ""),
     )  # fmt: skip
     headers = [it for it in own if it[1]] + kept
-    if request.changes:
-        of_rules = {name: it for name, it in request.changes.items() if name not in request.vouched}
-        changes = {**changes, **of_rules}
-    if changes:
+    if changes := all_changes(request, changes):
         headers = changed_headers(headers, {usual_spelling(name): it for name, it in changes.items()})
     return _lines([*headers, ("Via", hops)] if hops else headers)
 

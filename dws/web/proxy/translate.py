@@ -16,10 +16,11 @@ from dws.access.site_rules import NO_RULES, Rules
 from dws.protocol.limits import KIB
 from dws.protocol.messages import AppRequest
 from dws.routing.table import Backend
+from dws.tenancy.proxies import PLACEHOLDERS
 from dws.tenancy.records import Rule
 from dws.web.base.content.conditional import CACHE_HEADERS, add_vary, fallback_headers, private_headers
 from dws.web.proxy.compression import ETAG_SUFFIXES
-from dws.web.proxy.request_head import HeaderChanges, Request, changed_headers
+from dws.web.proxy.request_head import HeaderChanges, Request, changed_headers, filled
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import (
     FORGEABLE,
@@ -102,11 +103,9 @@ class DomainHeaders:
         for rule in rules:
             self.request |= dict.fromkeys(rule.remove_request_headers) | rule.request_headers
             self._response |= dict.fromkeys(rule.remove_response_headers) | rule.response_headers
-        texts = (it for changes in (self.request, self._response) for it in changes.values() if it)
-        self.has_placeholders = any("{" in it for it in texts)
+        self.has_placeholders = has_placeholders(self.request, self._response)
         # Many shared caches ignore Vary, so they must not store what depends on the visitor at all.
-        is_personal = any("{client_ip}" in it for it in self._response.values() if it)
-        self._is_private = is_private or is_personal or bool(vary)
+        self._is_private = is_private or names_visitor(self._response) or bool(vary)
         self._vary, self._is_fixed = ", ".join(vary), is_fixed
         self._last: tuple[bytes, Mapping[str, str], bytes] = (b"", {}, b"")
 
@@ -137,11 +136,17 @@ class DomainHeaders:
         return private_headers(headers) if self._is_private or sets_cookie else headers
 
 
-def filled(changes: HeaderChanges, values: Mapping[str, str]) -> HeaderChanges:
-    """Return changes of headers with the values of their placeholders."""
-    for placeholder, value in values.items():
-        changes = {name: it and it.replace(placeholder, value) for name, it in changes.items()}
-    return changes
+def has_placeholders(*changes: HeaderChanges) -> bool:
+    return any(name in it for each in changes for it in each.values() if it for name in PLACEHOLDERS)
+
+
+def names_visitor(changes: HeaderChanges) -> bool:
+    """Return True if these changes make a response depend on the visitor's address."""
+    return any("{client_ip}" in it for it in changes.values() if it)
+
+
+def placeholder_values(address: str, host: str, is_https: bool) -> dict[str, str]:
+    return dict(zip(PLACEHOLDERS, (address, host, "https" if is_https else "http"), strict=True))
 
 
 def _is_personal(headers: Headers) -> bool:
@@ -170,6 +175,8 @@ class AppRoute(Struct, frozen=True, gc=False):
     """The headers that only a login service may set, with their values for this one request."""
     request_headers: HeaderChanges | None = None
     """What a domain's rules do to the other headers of this one request."""
+    values: Mapping[str, str] | None = None
+    """The values of the placeholders for this one request, if the proxy's own headers have any."""
 
     def target(self, request: Exchange) -> str:
         """Return the percent-encoded path and query to send to an upstream."""

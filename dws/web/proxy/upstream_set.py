@@ -2,15 +2,16 @@
 
 Guarantees
   - A request goes to the upstream with the fewest requests in progress. Equal upstreams take turns.
+  - A request with a group goes only to that group. One with a ranking goes to its first healthy upstream.
   - An upstream gets no request from a failed connection or probe until its next successful probe.
-  - While no upstream is healthy, requests wait for at most RESTART_S from the start of the outage. Later
-    requests fail at once.
+  - While no upstream of their group is healthy, requests wait for at most RESTART_S from the start of the
+    outage. Later requests fail at once.
   - Each upstream has at most one probe in progress.
   - An upstream whose requests keep failing gets one request every TRIAL_EVERY_S, while a better one is left.
     Its failures must be confirmed by its home page, or by another upstream that serves the same request.
 """
 
-from collections.abc import Container, Hashable, Sequence
+from collections.abc import Container, Hashable, Mapping, Sequence
 from math import inf
 from typing import Final, Generic, TypeVar
 
@@ -31,7 +32,10 @@ Server = TypeVar("Server", bound=Hashable)
 
 
 class UpstreamSet(Generic[Server]):
-    """The upstreams of one proxy. The caller reports the result of each due probe to `probed`."""
+    """The upstreams of one proxy. The caller reports the result of each due probe to `probed`.
+
+    The group "" stands for all upstreams.
+    """
 
     def __init__(self) -> None:
         self.reports: dict[Server, UpstreamReport] = {}
@@ -43,10 +47,15 @@ class UpstreamSet(Generic[Server]):
         """The requests in progress, with the upstream whose turn is next first."""
         self._probe_at: dict[Server, float] = {}
         """When each upstream's next probe is due. An upstream has no entry during a probe."""
-        self._down_since: float | None = None
+        self._groups: Mapping[Server, str] = {}
+        self._down_since: dict[str, float] = {}
+        """When each group without a usable upstream lost its last one."""
 
-    def configure(self, servers: Sequence[Server], now: float) -> None:
-        """Replace the upstreams. Those that stay keep their health and their load."""
+    def configure(
+        self, servers: Sequence[Server], now: float, groups: Mapping[Server, str] | None = None
+    ) -> None:
+        """Replace the upstreams and their groups. Those that stay keep their health and their load."""
+        self._groups = groups or {}
         self._probe_at = {it: at for it, at in self._probe_at.items() if it in servers}
         self._probe_at |= {it: now for it in servers if it not in self.reports}
         self.reports = {it: self.reports.get(it, UpstreamReport(UNKNOWN)) for it in servers}
@@ -54,14 +63,22 @@ class UpstreamSet(Generic[Server]):
         self.streaks = {it: self.streaks.get(it, Streak()) for it in servers}
         self._note_outage(now)
 
-    def usable(self, excluded: Container[Server] = ()) -> list[Server]:
-        return [it for it in self._loads if self.reports[it].state in _USABLE and it not in excluded]
+    def usable(self, excluded: Container[Server] = (), group: str = "") -> list[Server]:
+        usable = [it for it in self._loads if self.reports[it].state in _USABLE and it not in excluded]
+        return [it for it in usable if self._groups.get(it) == group] if group else usable
 
-    def choose(self, now: float, excluded: Container[Server] = ()) -> Server | None:
-        """Return the upstream for a request, which counts as its load until `ended`, or None."""
-        usable = self.usable(excluded)
+    def choose(
+        self, now: float, excluded: Container[Server] = (), group: str = "",
+        ranks: Mapping[Server, int] | None = None,
+    ) -> Server | None:  # fmt: skip
+        """Return the upstream for a request, which counts as its load until `ended`, or None.
+
+        With `ranks`, the lowest rank wins instead of the lowest load.
+        """
+        usable = self.usable(excluded, group)
         if len(usable) > 1:
-            usable.sort(key=lambda it: (_is_resting(self.streaks[it], now), self._loads[it]))
+            costs = ranks or self._loads
+            usable.sort(key=lambda it: (_is_resting(self.streaks[it], now), costs.get(it, inf)))
         if not usable:
             return None
         server = usable[0]
@@ -106,9 +123,9 @@ class UpstreamSet(Generic[Server]):
         if server in self._loads:
             self._loads[server] -= 1
 
-    def awaits_restart(self, now: float) -> bool:
-        """Return True while no upstream is usable, and requests should wait for one."""
-        return self._down_since is not None and now < self._down_since + RESTART_S
+    def awaits_restart(self, now: float, group: str = "") -> bool:
+        """Return True while no upstream of a group is usable, and requests should wait for one."""
+        return now < self._down_since.get(group, -inf) + RESTART_S
 
     def failed(self, server: Server, report: UpstreamReport, now: float) -> None:
         """Record that a request could not connect to an upstream."""
@@ -125,7 +142,8 @@ class UpstreamSet(Generic[Server]):
         """Record the result of a probe."""
         if server in self.reports:
             self._set_health(server, report, now)
-            down_s = _RESTART_PROBE_EVERY_S if self.awaits_restart(now) else _DOWN_PROBE_EVERY_S
+            is_awaited = self.awaits_restart(now, self._groups.get(server, ""))
+            down_s = _RESTART_PROBE_EVERY_S if is_awaited else _DOWN_PROBE_EVERY_S
             self._probe_at[server] = now + (PROBE_EVERY_S if report.state == UP else down_s)
 
     def due_probes(self, now: float) -> list[Server]:
@@ -144,10 +162,8 @@ class UpstreamSet(Generic[Server]):
         self._note_outage(now)
 
     def _note_outage(self, now: float) -> None:
-        if self.usable():
-            self._down_since = None
-        elif self._down_since is None:
-            self._down_since = now
+        down = (it for it in {"", *self._groups.values()} if not self.usable(group=it))
+        self._down_since = {it: self._down_since.get(it, now) for it in down}
 
 
 def _is_resting(streak: Streak, now: float) -> bool:

@@ -46,7 +46,8 @@ class Gateway:
         self.proxies._entry(proxy).relay._upstreams._probe_at.clear()
 
     async def __rsgi__(self, exchange, _):
-        await self.proxies.serve(exchange, "a.test", self.route, hides_credentials=self.hides)
+        route = replace(self.route, values=self.proxies.announce(exchange, "a.test", "a.test", False))
+        await self.proxies.serve(exchange, "a.test", route, hides_credentials=self.hides)
 
 
 @asynccontextmanager
@@ -97,6 +98,26 @@ def test_repeated_headers_do_not_carry_over_anything_else_from_the_earlier_reque
             assert "X-Key: new\r\n" in await forwarded()
             gateway.hides = True
             assert "Authorization" not in await forwarded()
+
+    run_loop(main())
+
+
+@pytest.mark.parametrize(
+    ("template", "value", "is_private"),
+    [("{client_ip}", "192.0.2.7", True), ("{scheme}:{host}", "http:a.test", False)],
+)
+def test_own_headers_have_placeholders_and_a_personal_response_is_private(template, value, is_private):
+    async def main():
+        async with visit() as (gateway, upstream, reader, writer):
+            gateway.configure(request_headers={"x-in": template}, response_headers={"x-out": template})
+            # The second response is invalid, so the visitor gets dws's own page.
+            for response in (OK + b"Connection: close\r\nCache-Control: public\r\nContent-Length: 0", b"?"):
+                writer.write(b"GET / HTTP/1.1\r\nHost: a.test" + END)
+                head, _, answer = await upstream.requests.get()
+                answer.write(response + END)
+                received = (await reader.readuntil(END)).decode().lower()
+                assert f"X-In: {value}\r\n" in head.decode() and f"x-out: {value}\r\n" in received
+                assert ("private" in received or "no-store" in received) == (is_private or response == b"?")
 
     run_loop(main())
 

@@ -122,11 +122,11 @@ class Visitor:
     part_bytes = 16 * KIB
     pass_on = None
 
-    def __init__(self, relay, method="GET", **fields):
+    def __init__(self, relay, method="GET", target="/", **fields):
         self.status, self.headers, self.body, self.has_left = 0, [], b"", False
         self.upload, self.accepts = asyncio.Queue(), asyncio.Event()
         self.accepts.set()
-        request = Request(method, "http", "a.test", "", "", "/", [], target="/", **fields)
+        request = Request(method, "http", "a.test", "", "", "/", [], target=target, **fields)
         self.done = asyncio.ensure_future(relay.forward(request, self))
 
     def is_gone(self):

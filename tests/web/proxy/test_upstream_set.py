@@ -14,9 +14,9 @@ HEALTHY, REFUSED = UpstreamReport(UP), UpstreamReport(DOWN, "refused")
 STEPS = ["submit", "end", "fail", "pass", "wait"]
 
 
-def healthy(servers):
+def healthy(servers, groups=None):
     upstreams = UpstreamSet()
-    upstreams.configure(servers, 0.0)
+    upstreams.configure(servers, 0.0, groups)
     assert upstreams.due_probes(0.0) == [*servers]
     for server in servers:
         upstreams.probed(server, HEALTHY, 0.0)
@@ -37,6 +37,31 @@ def test_busy_upstream_is_passed_over():
     upstreams = healthy("abc")
     assert upstreams.choose(0.0) == "a"
     assert [short_request(upstreams) for _ in range(4)] == [*"bcbc"]
+
+
+def test_request_with_a_group_gets_its_least_busy_upstream():
+    upstreams = healthy("abc", {"a": "east", "b": "east", "c": "west"})
+    assert [upstreams.choose(0.0, group=it) for it in ("west", "west", "east", "east", "")] == [*"ccaba"]
+
+
+def test_group_that_is_down_is_awaited_and_probed_while_the_others_serve():
+    upstreams = healthy("ab", {"a": "east", "b": "west"})
+    upstreams.failed("a", REFUSED, 1.0)
+    assert [upstreams.choose(1.0, group=it) for it in ("east", "west", "")] == [None, "b", "b"]
+    assert [upstreams.awaits_restart(2.0, it) for it in ("east", "west", "")] == [True, False, False]
+    assert upstreams.due_probes(2.0) == ["a"]
+    upstreams.probed("a", REFUSED, 2.0)
+    assert (upstreams.wake_at(), upstreams.awaits_restart(1.0 + RESTART_S, "east")) == (2.2, False)
+
+
+@given(st.permutations("abcd"), st.lists(st.tuples(st.sampled_from("abcd"), st.booleans())))
+def test_ranked_request_gets_its_first_healthy_upstream_whatever_the_load(ranking, changes):
+    upstreams, down = healthy("abcd"), set()
+    for server, is_up in changes:
+        upstreams.probed(server, HEALTHY if is_up else REFUSED, 0.0)
+        (down.discard if is_up else down.add)(server)
+        chosen = upstreams.choose(0.0, ranks={it: rank for rank, it in enumerate(ranking)})
+        assert chosen == next((it for it in ranking if it not in down), None)
 
 
 def test_failed_upstream_gets_no_request_until_a_probe_succeeds():

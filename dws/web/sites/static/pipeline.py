@@ -40,7 +40,6 @@ from dws.routing.table import RouteTable
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.history import folder_of
 from dws.tenancy.previews import SECRET_FIELD, PreviewHost, parse_preview_host
-from dws.tenancy.proxies import PLACEHOLDERS
 from dws.tenancy.validation import is_dns_name
 from dws.web.base.auth.permission import Permission, has_access_key, send_error
 from dws.web.base.content import builtin_pages
@@ -54,8 +53,8 @@ from dws.web.base.sites.snapshots import CurrentSite
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.proxy.guard_checks import GuardChecks, is_meant_for
 from dws.web.proxy.proxies import Proxies
-from dws.web.proxy.request_head import HeaderChanges
-from dws.web.proxy.translate import AppRoute, DomainHeaders, filled
+from dws.web.proxy.request_head import HeaderChanges, filled
+from dws.web.proxy.translate import AppRoute, DomainHeaders, placeholder_values
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import is_websocket_upgrade
 from dws.web.server.headers import ALLOW, READS, TEXT_HEADERS, Headers, HttpError, ResponseHead, response_head
@@ -346,8 +345,8 @@ class Pipeline:
                     # 2. Authorize.
                     if gate:
                         gate(route)
-                    if type(route.target) is AppRoute and route.target.app.proxy:
-                        self._relays.announce(request, route.target.app.proxy.key)
+                    proxy = route.target.app.proxy if type(route.target) is AppRoute else None
+                    values = self._relays.announce(request, proxy.key, host, is_https) if proxy else None
                     changes = self._apply_headers(request, key, route.headers) if route.headers else None
                     guards, copied = route.guards, rules.copied_headers
                     vouched = await self.guards.check(request, guards, host, copied) if guards else None
@@ -367,7 +366,7 @@ class Pipeline:
                         await self._forward(request, key, route, replace(
                             target, path=path[len(target.root) :] if shared else target.path,
                             vouched={**dict.fromkeys(copied), **(vouched or {})} if copied else None,
-                            request_headers=changes,
+                            request_headers=changes, values=values,
                         ))  # fmt: skip
                     return
                 except Unavailable as error:
@@ -390,8 +389,7 @@ class Pipeline:
         values = {}
         if headers.has_placeholders:
             address = self._proxies.address(request.connection.host, request.known)
-            scheme = "https" if key.is_https else "http"
-            values = dict(zip(PLACEHOLDERS, (address.text, key.host, scheme), strict=True))
+            values = placeholder_values(address.text, key.host, key.is_https)
         request.amend_head = partial(headers.amended, values)
         return filled(headers.request, values)
 
