@@ -42,6 +42,12 @@ def test_sign_in_uses_only_session_storage_and_sign_out_clears_it(console, custo
     assert console.script("return sessionStorage.length") == 0
 
 
+def test_sign_in_accepts_id_and_secret_in_one_field(console, customer):
+    console.open_signed_out()
+    console.type("password", f"{customer.key.id}:{customer.secret}\n")
+    console.sees("Sign out", customer.key.name)
+
+
 def test_sign_in_form_warns_of_plain_http_to_another_machine(console):
     console.open_signed_out()
     assert not console.all(".message.warn")
