@@ -16,6 +16,7 @@ from dws.catalog.totals import CounterRows, Totals
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import FolderUsage, Record, SpaceUse
 from dws.protocol.names import MULTIPART_PARTS, Kind, kind_of
+from dws.tenancy.config import top_folder
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import (
     DOMAINS,
@@ -33,7 +34,7 @@ from dws.tenancy.records import (
     protects_pages,
     setting_of,
 )
-from dws.tenancy.records.kind import KINDS_BY_TYPE, Effect
+from dws.tenancy.records.kind import KINDS_BY_TYPE
 from dws.tenancy.records.registry import REMOVALS_KEPT, record_kind, removal_time, required_prefixes
 from dws.tenancy.space import space_of
 
@@ -41,6 +42,10 @@ from dws.tenancy.space import space_of
 _RECOUNT_ROWS: Final = 200
 
 _Tables = dict[type[Setting], dict[str, Setting]]
+
+
+def _folders_of(page: str, setting: Setting) -> set[str]:
+    return set(map(top_folder, record_kind(page).covers(setting)))
 
 
 class ConfigIndex(Struct):
@@ -51,6 +56,7 @@ class ConfigIndex(Struct):
         domain_of: The domain of each certificate that is used only while that domain exists.
         keys: The access keys that are not revoked, by their own names.
         by_type: The readable records, except those in `removals`. Three of its tables also have typed fields.
+        by_folder: The same records, by each top-level folder in which they cover something.
     """
 
     in_use: set[str] = set()
@@ -61,6 +67,7 @@ class ConfigIndex(Struct):
     keys: dict[str, AccessKey] = {}
     domains: dict[str, Domain] = {}
     by_type: _Tables = {}
+    by_folder: dict[str, dict[str, Setting]] = {}
 
     def __post_init__(self) -> None:
         typed = {AppGroups: self.app_groups, SitePassword: self.passwords, Domain: self.domains}
@@ -74,6 +81,8 @@ class ConfigIndex(Struct):
             self.in_use.add(name)
         if setting is not None:
             self.by_type[type(setting)][name] = setting
+            for folder in _folders_of(name, setting):
+                self.by_folder.setdefault(folder, {})[name] = setting
         if isinstance(setting, HostCertificate) and setting.for_domain:
             self.domain_of[name] = DOMAINS + setting.host
         elif isinstance(setting, AccessKey):
@@ -84,8 +93,12 @@ class ConfigIndex(Struct):
         self.removals.pop(name, None)
         self.domain_of.pop(name, None)
         self.keys.pop(name.removeprefix(KEYS), None)
-        if record_type := record_kind(name).record_type:
-            self.by_type[record_type].pop(name, None)
+        record_type = record_kind(name).record_type
+        setting = self.by_type[record_type].pop(name, None) if record_type else None
+        for folder in _folders_of(name, setting) if setting else ():
+            del self.by_folder[folder][name]
+            if not self.by_folder[folder]:
+                del self.by_folder[folder]
 
     @property
     def excess_removals(self) -> int:
@@ -122,6 +135,8 @@ class Settings:
         self.versions: dict[str, int] = {}
         self._changes: deque[tuple[str, int]] = deque(maxlen=LIST_MAX_ENTRIES)
         """The pages that were last added or removed, each with the checksum before that change."""
+        self.protecting: dict[str, int] = {}
+        """The versions of the readable records for which `protects_pages` is true, by page name."""
         self.config = ConfigIndex()
         self.withheld: dict[str, tuple[str, ...]] = {}
         """The prefixes of each required record that this release cannot read, by page name."""
@@ -137,6 +152,8 @@ class Settings:
         self.checksum ^= checksum_of(record.name, record.version)
         self.versions[record.name] = record.version
         self.config.add(record.name, setting := setting_of(record))
+        if setting is not None and protects_pages(record.name):
+            self.protecting[record.name] = record.version
         if setting is None and (prefixes := required_prefixes(record.extra)):
             self.withheld[record.name] = prefixes
         if isinstance(bucket := setting, Bucket):
@@ -151,6 +168,7 @@ class Settings:
         self._changes.append((name, self.checksum))
         self.checksum ^= checksum_of(name, version)
         del self.versions[name]
+        self.protecting.pop(name, None)
         self.config.remove(name)
         self.withheld.pop(name, None)
         if (bucket := bucket_named_by(name)) is not None:
@@ -169,11 +187,6 @@ class Settings:
             if before == checksum:
                 return names
         return None
-
-    def protecting_pages(self) -> list[str]:
-        """Return the names of the records for which `protects_pages` is true."""
-        types = (record_type for record_type, kind in KINDS_BY_TYPE.items() if kind.effect is Effect.PROTECTS)
-        return [page for record_type in types for page in self.config.by_type[record_type]]
 
     def policy_of(self, folder: str) -> HistoryPolicy:
         """Return the history policy that applies to a top-level folder."""

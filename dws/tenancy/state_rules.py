@@ -29,7 +29,9 @@ def check_key_ids(written: Iterable[AccessKey], stored: Mapping[str, AccessKey])
     """Raise Refused if a written key takes the id of another one that is not revoked. `stored` is by name."""
     holders: dict[str, str] = {}
     claims = []
-    for key in {**stored, **{it.name: it for it in written}}.values():
+    by_name = {it.name: it for it in written}
+    ids = {it.id for it in by_name.values()}
+    for key in ({it.name: it for it in stored.values() if it.id in ids} | by_name).values():
         if key.revoked_at:
             continue
         # Keys that share an id already can still be rewritten.

@@ -59,8 +59,6 @@ class Closure:
         self._catalog = catalog
         self._private_setting = private_setting
         self.state = state
-        self._stamp: tuple[int, bytes] | None = None
-        """The configuration's checksum, and the stamp that was computed for it."""
 
     @property
     def is_closed(self) -> bool:
@@ -131,15 +129,12 @@ class Closure:
 
     def stamp(self) -> bytes:
         """Return the stamp for the web servers to store."""
-        tenants = self._catalog.tenants
-        versions = (self._catalog.pages[page].version for page in tenants.protecting_pages())
+        versions = self._catalog.tenants.protecting.values()
         if self.state is not None and self.is_closed:
             # Another rebuild must miss the same records.
             newer = [version for version in versions if version >= self.state.first_version]
             return stamp_of([int.from_bytes(self.state.awaited_stamp), *newer])
-        if self._stamp is None or self._stamp[0] != tenants.checksum:
-            self._stamp = tenants.checksum, stamp_of(versions)
-        return self._stamp[1]
+        return stamp_of(versions)
 
     def refusal(self, request: object) -> Error | None:
         """Return an error if a request changes something that is closed."""

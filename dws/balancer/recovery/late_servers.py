@@ -256,7 +256,7 @@ class LateServers:
         incarnations = {server.number: server.incarnation for server in servers}
         self._is_complete, self._was_busy, self._added = True, False, 0
         sections = yield from self._find_sections(servers)
-        for page in self._catalog.tenants.protecting_pages():
+        for page in self._catalog.tenants.protecting:
             self._note_stamped(self._catalog.pages[page].record(page))
         yield from self._merge_stage(_CONFIG, sections.pop(_CONFIG, set()))
         stamp = stamp_of(record.version for record in self._stamped_records.values())

@@ -78,9 +78,10 @@ def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
         return Error(OverBound.code, f"{text}; use the name of a removed bucket")
     # Customers can set passwords, and one of them must not use up the cluster's records.
     unknown = (page.name for page in records if page.name not in config.passwords)
-    added = [password for name in unknown if (password := password_in(name, {}))]
-    counts = Counter(top_folder(it.prefix) for it in (*added, *config.passwords.values())) if added else {}
-    if any(counts[top_folder(it.prefix)] > FOLDER_PASSWORDS_MAX for it in added):
+    counts = Counter(top_folder(password.prefix) for name in unknown if (password := password_in(name, {})))
+    for folder in counts:
+        counts[folder] += sum(name in config.passwords for name in config.by_folder.get(folder, ()))
+    if any(count > FOLDER_PASSWORDS_MAX for count in counts.values()):
         text = f"too many passwords in one bucket, counting removed ones (limit: {FOLDER_PASSWORDS_MAX:,})"
         return Error(OverBound.code, f"{text}; use the prefix and user name of a removed one")
     return None

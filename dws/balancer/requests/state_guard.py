@@ -22,7 +22,7 @@ from dws.protocol.names import AUDIT_PREFIX, MULTIPART_PARTS
 from dws.tenancy.audit import BUCKET_REMOVAL_ACTION
 from dws.tenancy.history import folder_of, removed_during_upload
 from dws.tenancy.records import BUCKETS, KEYS, AccessKey, bucket_in, bucket_page, key_in
-from dws.tenancy.records.kind import KINDS, KINDS_BY_TYPE
+from dws.tenancy.records.kind import KINDS
 from dws.tenancy.records.registry import check_bucket_unused
 from dws.tenancy.state_rules import check_key_ids, check_removable, lock_refusal
 
@@ -118,8 +118,7 @@ class StateGuard:
             has_pages=bool(catalog.names_from(folder, "", 1)[0]),
             has_s3_versions=bool(self._tenants.policy_of(name).versioning and listed),
         )  # fmt: skip
-        types = (record_type for record_type, kind in KINDS_BY_TYPE.items() if not kind.ends_with_bucket)
-        settings = (it for record_type in types for it in config.by_type[record_type].values())
+        settings = (setting for _, setting in sorted(config.by_folder.get(name, {}).items()))
         check_bucket_unused(name, settings, chain(*self._tenants.withheld.values()))
 
 
