@@ -46,7 +46,7 @@ class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
 
     Attributes:
         site: A site's prefix, such as `/shop/`.
-        domain: A host name in ASCII. If `site` is given too, a request may match either.
+        domain: A host name in ASCII, or a proxy's name. If `site` is given too, a request may match either.
         statuses: Ranges of HTTP statuses, each with its first and last value.
         has_routine: True to include the requests that succeeded.
         since: The Unix time of the oldest entry.
@@ -82,7 +82,7 @@ class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
         )
 
     def _matches_site(self, entry: RequestEntry) -> bool:
-        wanted = [(self.site, entry.site), (self.domain, entry.domain)]
+        wanted = [(self.site, entry.site), (self.domain, entry.domain), (self.domain, entry.proxy)]
         return not (self.site or self.domain) or any(name and name == actual for name, actual in wanted)
 
 
@@ -134,11 +134,12 @@ def _range(word: str) -> tuple[int, int]:
 
 
 def _site_and_domain(text: str) -> tuple[str, str]:
-    """Return the prefix and the domain that a site's name may mean. One of them may be ""."""
+    """Return the prefix and the domain or proxy that a site's name may mean. One of them may be ""."""
     if "://" in text:
         return "", _domain(text.partition("://")[2].partition("/")[0])
     prefix = f"{checked_site('/' + text.removeprefix('/'))}/"
-    return prefix, "" if "/" in text.removesuffix("/") or prefix == "/" else _domain(text.removesuffix("/"))
+    host = re.split("[/#]", text)[0]
+    return prefix, host and _domain(host) + text[len(host) :].removesuffix("/")
 
 
 def _domain(text: str) -> str:

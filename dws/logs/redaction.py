@@ -65,7 +65,7 @@ def entry_text(text: str, max_chars: int = _TEXT_MAX_CHARS) -> str:
 
 def request_entry(
     at: float, host: str, address: str, domain: str, site: str, bucket: str, method: str, raw_path: str,
-    query: str, status: int, key: str, reason: str, is_for_app: bool = False,
+    query: str, status: int, key: str, reason: str, is_for_app: bool = False, proxy: str = "",
 ) -> RequestEntry:  # fmt: skip
     """Return the entry of a request. Any text may be a client's raw input, and `domain` is a Host header."""
     # A client may percent-encode any character, which would hide a secret from the patterns.
@@ -83,6 +83,8 @@ def request_entry(
         key=entry_text(key, _NAME_MAX_CHARS),
         reason=entry_text(reason),
         is_for_files=not is_for_app,
+        # An admin chose the name, and its `#2` is no fragment that could hold a secret.
+        proxy=proxy if len(proxy) <= _TEXT_MAX_CHARS and proxy.isprintable() else entry_text(proxy),
     )
 
 
@@ -90,8 +92,8 @@ def without_app_path(entry: RequestEntry) -> RequestEntry:
     """Return an entry without the path of an application's request, which may be a link for signing in."""
     if entry.is_for_files:
         return entry
-    # A reason may quote the path.
-    return replace(entry, path=f"/{_REDACTED}", reason=entry.reason and _ONLY_FOR_ADMINS)
+    # A reason may quote the path, and so may the name of a proxy.
+    return replace(entry, path=f"/{_REDACTED}", reason=entry.reason and _ONLY_FOR_ADMINS, proxy="")
 
 
 def _domain_in(header: str) -> str:

@@ -8,7 +8,7 @@ from tests.logs.samples import request, warning
 ENTRIES = {
     "visit": request(1, 200, site="/shop/", domain="xn--bcher-kva.example"),
     "password": request(2, 401, site="/shop/", domain="xn--bcher-kva.example"),
-    "blog": request(3, 502, site="/shop/blog/"),
+    "blog": request(3, 502, site="/shop/blog/", proxy="shop.test/api#2"),
     "s3": request(4, 403, bucket="shop", key="app"),
     "cors": request(5, 200, bucket="shop2", reason="no rule allows the origin"),
     "scan": request(6, 404, path="/shpo?acl"),
@@ -27,7 +27,8 @@ def shown(query):
         ({"has_routine": True}, "visit password blog s3 cors scan warning"),
         *(({"site": it}, "password") for it in ("shop", "/shop", "shop/", " /shop/\r")),
         *(({"site": it}, "password") for it in ("Bücher.example", "https://bücher.example:443/a")),
-        ({"site": "shop/blog"}, "blog"),
+        *(({"site": it}, "blog") for it in ("shop/blog", "Shop.test/api#2")),
+        ({"site": "shop.test/api"}, ""),
         *(({"bucket": it}, "password blog s3") for it in ("shop", "/shop/", "s3://shop")),
         ({"bucket": "shpo"}, "scan"),
         ({"key": "app"}, "s3"),

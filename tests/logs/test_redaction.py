@@ -6,7 +6,9 @@ from msgspec.structs import astuple
 from dws.logs.entries import RequestEntry
 from dws.logs.redaction import request_entry
 
-TEXTS = ("host", "address", "domain", "site", "bucket", "method", "raw_path", "query", "key", "reason")
+TEXTS = (
+    "host", "address", "domain", "site", "bucket", "method", "raw_path", "query", "key", "reason", "proxy",
+)  # fmt: skip
 
 
 def entry_of(**texts: str) -> RequestEntry:

@@ -41,7 +41,7 @@ Exit codes: 0 all hosts answered, 1 some did not, 4 none did.
 @click.command()
 @click.option("-a", "--all", "has_routine", is_flag=True, help="Also show the successful requests.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new entries, until Ctrl-C.")
-@click.option("--site", metavar="SITE", help="Only this site's requests: /shop or shop.example.")
+@click.option("--site", metavar="SITE", help="Only the requests of this folder, domain or proxy.")
 @click.option("--bucket", metavar="NAME", help="Only this bucket's requests.")
 @click.option("--key", metavar="NAME", help="Only the requests with this access key.")
 @click.option("--status", multiple=True, metavar="CODE", help="Only these statuses: 403, 5xx or 400-409.")
@@ -135,5 +135,6 @@ def entry_line(entry: Entry) -> str:
         return f"{start}  {entry.node} {entry.level}: {entry.text}"
     place = f"bucket={entry.bucket}" if entry.bucket else entry.domain
     key = f"key={entry.key}" if entry.key else ""
-    request = " ".join(filter(None, (str(entry.status), entry.method, place, entry.path, key)))
+    proxy = f"proxy={entry.proxy}" if entry.proxy not in ("", place) else ""
+    request = " ".join(filter(None, (str(entry.status), entry.method, place, entry.path, proxy, key)))
     return f"{start}  {entry.address}  {request}  {entry.reason}".rstrip()

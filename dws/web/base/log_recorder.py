@@ -76,7 +76,7 @@ class RequestRecorder:
             entry = request_entry(
                 time(), self._name, address, headers.get("host", ""), request.site, request.bucket,
                 request.method, request.raw_path, request.query_string, status, request.key, reason,
-                request.is_forwarded or request.is_for_app,
+                request.is_forwarded or request.is_for_app, request.proxy,
             )  # fmt: skip
             self._entries.append(entry)
 

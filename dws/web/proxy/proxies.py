@@ -291,6 +291,7 @@ class Proxies:
         if exchange.known.upgrade:
             request.upgrade = upgrade_of(exchange)
         try:
+            exchange.proxy = record.name
             visitor = HttpVisitor(exchange, route, record, self._memory)
             visitor.take_body(request)
             await entry.relay.forward(request, visitor)

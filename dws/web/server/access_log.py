@@ -177,7 +177,7 @@ class JsonAccessLog(AccessLog):
         entry = request_entry(
             round(time(), 3), self._host, self._visitor(peer, fields), fields.get("host", ""), request.site,
             request.bucket, request.method, request.raw_path, request.query_string, status, request.key,
-            request.reason, request.is_forwarded or request.is_for_app,
+            request.reason, request.is_forwarded or request.is_for_app, request.proxy,
         )  # fmt: skip
         values: dict[str, object] = msgspec.to_builtins(entry) | {
             "size_bytes": size_bytes,

@@ -124,6 +124,7 @@ class Exchange(Struct, eq=False):
         is_for_app: True if the URL belongs to an app or a proxy, even if dws refuses the request. Likewise.
         is_origin_refused: True if the response must not allow every origin, as it otherwise would. Likewise.
         app_prefix: The prefix of the app of `dws serve` that has taken the request over. Likewise.
+        proxy: The name of the proxy that has taken the request over. Likewise.
         is_fault: True if the request fails through a fault of dws, and not by a rule or a limit. Likewise.
         amend_headers: Changes the headers of the response, unless its head was prepared. Likewise.
         amend_head: Changes the serialized head of any response, given its status. Likewise.
@@ -165,6 +166,7 @@ class Exchange(Struct, eq=False):
     amend_head: Callable[[int, bytes], bytes] | None = None
     app_prefix: str = ""
     is_fault: bool = False
+    proxy: str = ""
 
     @property
     def headers(self) -> HeaderFields:

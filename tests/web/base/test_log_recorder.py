@@ -20,7 +20,7 @@ def exchange(path="/", key="", site=""):
     return SimpleNamespace(
         path=path, raw_path=path, query_string="token=secret", method="GET", site=site, bucket="", key=key,
         headers=HeaderFields({"host": "Shop.example:80", "x-forwarded-for": "192.0.2.7"}),
-        connection=SimpleNamespace(host="127.0.0.1"), is_forwarded=False, is_for_app=False,
+        connection=SimpleNamespace(host="127.0.0.1"), is_forwarded=False, is_for_app=False, proxy="",
         app_prefix="", is_fault=False,
     )  # fmt: skip
 

@@ -89,7 +89,7 @@ def test_host_is_logged_as_the_first_field_if_enabled(host: str, scheme: str, st
 
 
 def json_line_of(fields: dict[str, str], **request: str) -> str:
-    usual = dict.fromkeys(("raw_path", "query_string", "site", "bucket", "key", "reason"), "")
+    usual = dict.fromkeys(("raw_path", "query_string", "site", "bucket", "key", "reason", "proxy"), "")
     lines: Any = []
     forwarded = {"method": "GET", "is_forwarded": True}
     scope = SimpleNamespace(**usual | forwarded | request, headers=HeaderFields(fields))
@@ -100,6 +100,7 @@ def json_line_of(fields: dict[str, str], **request: str) -> str:
 def test_json_line_is_an_entry_of_the_request_log_with_three_more_fields() -> None:
     fields = {"host": "S3.test:9000", "x-forwarded-for": "192.0.2.7", "referer": "//a.test/?token=x"}
     line = json_line_of(fields, raw_path="/b/a", query_string="sig=x", bucket="b", key="app", reason="a\nb")
+    assert '"proxy":"git.test/api#2"' in json_line_of({}, proxy="git.test/api#2")
     entry = msgspec.json.decode(line, type=RequestEntry)
     assert entry == RequestEntry(
         entry.at, entry.host, "192.0.2.7", "s3.test", "", "b", "GET", "/b/a?sig=REDACTED", 403, "app", r"a\nb"
@@ -111,7 +112,7 @@ def test_json_line_is_an_entry_of_the_request_log_with_three_more_fields() -> No
 def test_the_longest_json_line_fits_a_pipe() -> None:
     long = "\U0001f600" * 9_000
     request = dict.fromkeys(("method", "raw_path", "query_string", "site", "bucket", "key", "reason"), long)
-    line = json_line_of(dict.fromkeys(("host", "referer", "user-agent"), long), **request)
+    line = json_line_of(dict.fromkeys(("host", "referer", "user-agent"), long), **request, proxy=long)
     assert len(line.encode()) <= 4096 and msgspec.json.decode(line)["status"] == 403
 
 

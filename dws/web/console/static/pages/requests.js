@@ -41,7 +41,7 @@ function row(entry) {
   const time = [exactDate(entry.at), sub(`on ${entry.host}`)];
   if (entry.kind === "warning") return [text(entry.node), pill(entry.level, entry.level === "warning" ? "warn" : "bad"), text(entry.text), "", time];
   return [
-    [text(`${entry.method} ${entry.path}`), sub(entry.bucket ? `bucket ${entry.bucket}` : entry.domain)],
+    [text(`${entry.method} ${entry.path}`), sub(entry.bucket ? `bucket ${entry.bucket}` : entry.proxy ? `proxy ${entry.proxy}` : entry.domain)],
     pill(String(entry.status), entry.status >= 500 ? "bad" : entry.status >= 400 || entry.reason ? "warn" : "good"),
     entry.reason && text(entry.reason), [text(entry.address), sub(entry.key && `key ${entry.key}`)], time,
   ];
