@@ -28,6 +28,7 @@ from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import ErrorReason, IntegrityError, Refused
 from dws.hazards import NAMED_MAX, Hazard, exposure
 from dws.primitives.grouping import grouped
+from dws.primitives.printable import shell_word
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, Record
@@ -584,10 +585,10 @@ class ConfigRestore:
             self._job.warn_once(f"the proxy {proxy.name} is not restored, because its domain has changed")
             return Outcome.REFUSED
         hosts = {"", *host_ids(self._job.status).values()}
-        if missing := [it.label for it in proxy.upstreams if it.host_id not in hosts]:
+        if missing := [it for it in proxy.upstreams if it.host_id not in hosts]:
             self._job.warn_once(
-                f"the upstream {missing[0]} of {proxy.name} belongs to a host that is not in this cluster;"
-                f" move it with `dws proxy set {proxy.name} --on HOST`"
+                f"the upstream {missing[0].label} of {proxy.name} belongs to a host that is not in this"
+                f" cluster; move it with `dws proxy move {shell_word(missing[0].host_name)} NEW_HOST`"
             )
         return Outcome.STORE
 

@@ -31,6 +31,7 @@ from dws.protocol.names import (
 )
 from dws.protocol.releases import state_name
 from dws.protocol.urls import NETLIFY_TOML
+from dws.routing.proxies import proxies_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.sdk.transport.thread_runner import complete
@@ -94,7 +95,7 @@ def _empty_domains(client: Client, status: ClusterStatus, config: ClusterConfig)
             return
         prefix = domain.prefix
         has_app = any(prefix.startswith(app.prefix) or app.prefix.startswith(prefix) for app in status.apps)
-        if prefix and not (has_app or domain.host in config.proxies or _has_pages(client, prefix)):
+        if prefix and not (has_app or proxies_of(config, domain) or _has_pages(client, prefix)):
             yield rules.empty_domain_finding(domain.host, prefix)
 
 

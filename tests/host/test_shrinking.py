@@ -117,7 +117,7 @@ def test_single_host_moves_to_a_new_server_under_load(hosts):
     new.start("--join", old.invite(), "--name", "new")
 
     old.command("proxy", "add", "app.test", f"unix:{hosts.directory}/app.sock")
-    assert "dws proxy set app.test --on new" in old.command("host", "remove", "old", check=False).stderr
+    assert "dws proxy move old new" in old.command("host", "remove", "old", check=False).stderr
     old.command("proxy", "rm", "app.test")
     with old.client() as client:
         client.put({"/docs/twice": b"twice"}, copies=2)

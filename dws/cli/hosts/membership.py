@@ -18,7 +18,7 @@ from dws.cli.session import Session
 from dws.cli.times import seconds_up_to
 from dws.doctor.reports import Answer
 from dws.errors import NotConfigured, Refused, TimedOut, TryAgain, Unavailable, Unreachable
-from dws.host.coordinator.plan import begin_removal, stranded_proxies
+from dws.host.coordinator.plan import begin_removal
 from dws.host.coordinator.steps import REPORT_TIMEOUT_S, Observation
 from dws.host.coordinator.votes import gives_up_etcd
 from dws.host.directory import refuse_unfinished_recovery
@@ -26,9 +26,9 @@ from dws.host.joining import inviting
 from dws.host.joining.admission import VALID_MAX_S
 from dws.host.link.client import fetch_reports
 from dws.host.moving import address_book
-from dws.host.overview.health import survival
+from dws.host.overview.health import moving_remedy, stranded_proxies, survival
 from dws.host.overview.listing import HostEntry, HostListing, listing_of
-from dws.host.overview.observe import observe
+from dws.host.overview.observe import observe, routing_config
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.addresses import is_loopback, split_list
@@ -173,7 +173,8 @@ def remove(
     First take its address out of your DNS records. If it has a vote or the only balancer, another host takes
     that over. With fewer than three hosts left, the cluster is no longer highly available, and stops etcd.
 
-    To move a single host to a new server, let that server join, and then remove the old host.
+    To move a single host to a new server, let that server join, move any proxies with `dws proxy move`, and
+    then remove the old host.
 
     Ctrl-C stops waiting, but the removal continues. Run the command again to keep waiting.
     """
@@ -219,19 +220,19 @@ def _begin(store: RosterStore, name: str, force: bool, fewer_copies: bool) -> No
         seen = Observation(roster, store.client.status(), reports)
         leaving = begin_removal(seen, _named(roster, name), force=force, fewer_copies=fewer_copies)
         if stranded and not is_silent:
-            raise Refused(f"cannot remove {name}: {stranded}")
+            raise Refused(f"cannot remove {name}: {stranded}; {remedy}")
         return leaving
 
     before = store.read()
-    proxies = all_relayed(store.client.internal.config())
-    stranded = stranded_proxies(proxies, before, _named(before, name))
+    stranded = stranded_proxies(all_relayed(routing_config(store.client)), before, _named(before, name))
+    remedy = moving_remedy(before, _named(before, name))
     after = store.change(edit)
     if is_silent:
         output.warn(
             f"could not tell {name}. If it is only cut off, stop it, or it keeps serving public sites"
         )
     if stranded:
-        output.warn(output.printable(stranded))
+        output.warn(output.printable(f"{stranded}; {remedy}"))
     if after.balancers == [_named(after, name).balancer.endpoint]:
         output.warn(f"the balancer moves, so native clients of {after.balancers[0]} need its new address")
     if after.copies < before.copies:

@@ -8,7 +8,15 @@ from msgspec.structs import replace
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.doctor.rules.space import more_space_remedy
 from dws.host.etcd.member import version_problem
-from dws.host.overview.health import problems_of, recovery_advice, repair_shortage, survival
+from dws.host.overview.health import (
+    SECOND_HOST_REMEDY,
+    moving_remedy,
+    problems_of,
+    recovery_advice,
+    repair_shortage,
+    stranded_proxies,
+    survival,
+)
 from dws.host.overview.snapshot import Snapshot
 from dws.host.report import HostReport, MemoryReport, RepairReport
 from dws.host.roster import VOTERS, Host, HostState
@@ -71,7 +79,8 @@ def _of_host(host: Host, seen: Snapshot) -> Iterator[Finding]:
         step = f"repeat its --join, or give it up: dws host remove {host.name}"
         yield problem("host-joining", host.name, text, step)
     elif host in seen.silent:
-        yield problem("host-down", host.name, f"the host does not answer at {host.agent}", _revive(host))
+        text = f"the host does not answer at {host.agent}"
+        yield problem("host-down", host.name, text, _revive(host, seen))
     elif host.state is HostState.JOINING:
         text = "is joining, but none of its web servers is in sync yet"
         yield problem("host-joining", host.name, text, f"wait; if this persists, {_read_log(host)}")
@@ -98,11 +107,15 @@ def _leaving(host: Host, seen: Snapshot) -> Finding:
 
 
 def _availability(seen: Snapshot) -> Iterator[Finding]:
-    roster, verdict = seen.roster, survival(seen)
+    roster, verdict = seen.roster, survival(replace(seen, proxies=()))
     active = [host for host in roster.hosts if host.state is HostState.ACTIVE]
     if seen.status and len(active) >= VOTERS and (shortage := repair_shortage(seen)):
         text = f"cannot fully repair the loss of a host. {shortage}"
         yield notice("no-room-for-repair", "cluster", text, more_space_remedy(seen.status))
+    for host in active if len(active) >= VOTERS else ():
+        if host not in seen.silent and (stranded := stranded_proxies(seen.proxies, roster, host)):
+            text = f"{stranded}, so they fail with this host"
+            yield notice("proxy-on-one-host", host.name, text, SECOND_HOST_REMEDY)
     if len(active) < VOTERS or verdict.survives_any_host:
         return
     text = f"has {len(active)} hosts, but is not highly available. {verdict.sentence}"
@@ -124,10 +137,12 @@ def _read_log(host: Host) -> str:
     return f"read the log of `dws host run` on {host.name} (`journalctl -u dws`)"
 
 
-def _revive(host: Host) -> str:
+def _revive(host: Host, seen: Snapshot) -> str:
+    stranded = stranded_proxies(seen.proxies, seen.roster, host, seen.silent)
+    proxies = f"; {stranded}, so {moving_remedy(seen.roster, host)}" if stranded else ""
     return (
         f"start dws on {host.name} (`systemctl start dws`), or check its network and its key file; if it will"
-        f" not come back: dws host remove {host.name}"
+        f" not come back: dws host remove {host.name}{proxies}"
     )
 
 

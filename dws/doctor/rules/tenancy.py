@@ -3,7 +3,7 @@
 Their findings are notices. The cluster works as it was configured, and scripts that wait for a healthy
 cluster, as during an update, must not wait for a customer's full bucket or DNS record. Only an expired
 certificate, an unreadable setting and a proxy without a healthy upstream are problems, because a site that
-used to work is then down. So is a domain that publishes an app's private data.
+used to work is then down. So are a domain that publishes an app's private data, and a hidden proxy.
 """
 
 import shlex
@@ -26,8 +26,17 @@ from dws.protocol.messages import DOWN, FORBIDDEN, ClusterStatus, Record, SpaceU
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
 from dws.protocol.urls import is_rules_file
-from dws.routing.proxies import all_relayed
-from dws.routing.rules import LOGIN
+from dws.routing.proxies import (
+    all_relayed,
+    as_rule,
+    overtakable_rule,
+    preceded_rule,
+    proxies_of,
+    replaces,
+    unreachable,
+)
+from dws.routing.rules import LOGIN, rule_source
+from dws.routing.validation import takes_all
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
@@ -244,7 +253,7 @@ def published_files(
     excluded = (
         root + STATIC_FOLDER,
         *(it for it in app_prefixes if len(it) > len(root)),
-        *(f"{root[:-1]}{it.path}/" for it in config.proxies.get(domain.host, ()) if it.path),
+        *(f"{root[:-1]}{it.path}/" for it in proxies_of(config, domain) if _hides_files(domain, it)),
     )
     return [
         name
@@ -252,6 +261,13 @@ def published_files(
         if visibility(config, name, domain.host) is Visibility.PUBLISHED
         and not (name.startswith(excluded) or is_rules_file(name) or setting_for(config, name))
     ]
+
+
+def _hides_files(domain: Domain, proxy: Proxy) -> bool:
+    """Return True if a proxy gets every request below its path, even if a file has that name."""
+    if not proxy.rule_number:
+        return bool(proxy.path)
+    return takes_all(domain.rules[proxy.rule_number - 1], as_rule(proxy))
 
 
 def app_bucket_findings(
@@ -288,25 +304,51 @@ def app_bucket_findings(
 
 
 def proxy_findings(config: ClusterConfig, status: ClusterStatus) -> Iterator[Finding]:
-    """Yield a problem for each proxy that some gateway cannot serve, and notices for lesser faults."""
+    """Yield a problem for each proxy that fails or gets no request, and notices for lesser faults."""
     for info in proxy_infos(all_relayed(config), status):
         if failing := [it for it in info.upstreams if it.state in (DOWN, FORBIDDEN)]:
-            yield _unhealthy(info, failing)
+            yield _unhealthy(info, failing, status)
+    for domain in (config.domains[host] for host in config.proxies):
+        yield from (_unreachable(domain, *it) for it in unreachable(config, domain))
     for proxy in config.in_use(Proxy):
         if proxy.host not in config.proxies:
             text = f"the proxy has no effect, because its domain {proxy.host} was removed or replaced"
-            add = shlex.join(["dws", "proxy", "add", proxy.name, *(it.url for it in proxy.upstreams)])
+            add = shlex.join(["dws", "proxy", "add", proxy.name, *_targets(proxy)])
             remedy = f"add it again with `{add}`, or remove it: dws proxy rm {shlex.quote(proxy.name)}"
             yield notice("proxy-unused", proxy.name, text, remedy)
 
 
-def _unhealthy(info: ProxyInfo, failing: list[UpstreamInfo]) -> Finding:
+def _targets(proxy: Proxy) -> list[str]:
+    """Return a proxy's upstreams as `dws proxy add` takes them."""
+    return [f"{it.group}={it.url}{proxy.base_path}".removeprefix("=") for it in proxy.upstreams]
+
+
+def _unreachable(domain: Domain, proxy: Proxy, index: int) -> Finding:
+    rule = domain.rules[index]
+    source = rule_source(domain.host, index, rule)
+    text = f"no request reaches the proxy, because {source} comes first"
+    remedy = f"remove it: dws proxy rm {shlex.quote(proxy.name)}"
+    if preceded_rule(domain, proxy) is not None:
+        text = f"no request reaches {source}, because the proxy comes first"
+    elif overtakable_rule(domain, proxy) is not None and not replaces(rule, proxy):
+        change = shlex.join(["dws", "proxy", "set", proxy.name, *_targets(proxy)])
+        remedy = f"put it before that rule with `{change}`, or {remedy}"
+    return problem("proxy-unreachable", proxy.name, text, remedy)
+
+
+def _unhealthy(info: ProxyInfo, failing: list[UpstreamInfo], status: ClusterStatus) -> Finding:
     causes = "; ".join(f"{it.upstream.label} ({it.text or it.state})" for it in failing)
     change = f"dws proxy set {shlex.quote(info.name)} UPSTREAM"
+    present = {"", *(it.host_id for it in status.front_ends if not it.is_down)}
     if info.proxy.label.startswith(LOGIN):
         change = f"change the rule of {info.proxy.host}, and run `dws apply`"
     if all(it.state == FORBIDDEN for it in failing):
         remedy = f"dws refuses that address, so give the application's own: {change}"
+    elif missing := [it.upstream.host_name for it in failing if it.upstream.host_id not in present]:
+        remedy = (
+            f"the host {missing[0]} is down or was removed. Start it, or start its applications on another"
+            f" host, and run: dws proxy move {shlex.quote(missing[0])} NEW_HOST"
+        )
     else:
         remedy = (
             "check that the application runs and that the gateways can reach it; it is used again as soon as"

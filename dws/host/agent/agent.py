@@ -114,7 +114,8 @@ class Formation:
         """Check the cluster once. Return the pause before the next check, or None if the wait is over."""
         if self.is_done:
             return None
-        verdict = survival(observe(store, self._saved))
+        # Waiting does not give a proxy a second host.
+        verdict = survival(replace(observe(store, self._saved), proxies=()))
         if not verdict.survives_any_host:
             if time.monotonic() < self._deadline:
                 return _FORMING_POLL_S

@@ -1,6 +1,5 @@
 """The coordinator's decisions. They depend only on an observation, so any host can continue a change."""
 
-from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,7 +11,6 @@ from dws.host.roster import Host, HostState, Roster
 from dws.protocol.capacity import drain_obstacle, is_emptied, lacks_space_for
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ALIVE, CONTESTED, DEAD, JOINING, ServerStatus
-from dws.tenancy.records.proxies import Proxy
 
 
 def begin_removal(seen: Observation, host: Host, *, force: bool, fewer_copies: bool = False) -> Roster:
@@ -33,23 +31,6 @@ def staying_servers(seen: Observation, roster: Roster) -> list[ServerStatus]:
     """Return the web servers that are not being removed, including those that no agent runs."""
     leaving = {name for host in roster.hosts if host.state.is_leaving for name in host.servers}
     return [server for server in seen.status.servers if server.name not in leaving and not server.draining]
-
-
-def stranded_proxies(proxies: Iterable[Proxy], roster: Roster, host: Host) -> str:
-    """Return sentences about the proxies that have no upstream without `host`, or "" if there are none."""
-    staying = [it for it in roster.without_host(host.id).hosts if not it.state.is_leaving]
-    usable = {"", *(it.id for it in staying)}
-    owners = {proxy.name: {it.host_id for it in proxy.upstreams} for proxy in proxies}
-    names = sorted(name for name, ids in owners.items() if host.id in ids and not ids & usable)
-    if not (names and staying):
-        return ""
-    # The name of a rule's proxy has a `#`.
-    command = f"as in `dws proxy set {names[0]} --on {staying[0].name}`"
-    how = "with `on` in its rule" if "#" in names[0] else command
-    return (
-        f"only {host.name} reaches the application behind {', '.join(names)}. Start it on another host, and"
-        f" assign each proxy to that host, {how}"
-    )
 
 
 def _needed_for_votes(seen: Observation, roster: Roster, host: Host) -> str:

@@ -4,17 +4,26 @@ Whatever is not known to work counts as failed.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.host.overview.snapshot import Snapshot
-from dws.host.roster import Host, HostState
+from dws.host.roster import Host, HostState, Roster
+from dws.primitives.plurals import names_text
+from dws.primitives.printable import shell_word
 from dws.protocol.capacity import Capacity, data_bytes_of, lacks_space_for
 from dws.protocol.etcd_states import MemberState
 from dws.protocol.limits import BEHIND_ENTRIES
 from dws.protocol.messages import ALIVE, AWAY, DEAD, DRAINING, JOINING, LEADING, ClusterStatus, ServerStatus
+from dws.tenancy.records.proxies import Proxy
+
+SECOND_HOST_REMEDY: Final = (
+    "run each application on a second host too, and name both hosts with `dws proxy set NAME --on HOST --on"
+    " HOST`, or with `on` in the rule"
+)
 
 
 def roles_of(host: Host, seen: Snapshot) -> list[str]:
@@ -126,7 +135,7 @@ def _seen_by_balancer(host: Host, seen: Snapshot) -> Iterator[str]:
 
 
 class Survival(Struct, frozen=True):
-    """A verdict. `survives_any_host` means that reads and uploads continue after any one host fails."""
+    """A verdict. `survives_any_host` means that reads, uploads and proxies outlast any one host."""
 
     sentence: str
     survives_any_host: bool = False
@@ -155,11 +164,38 @@ def survival(seen: Snapshot) -> Survival:
         if host not in silent and (outage := _outage(seen, status, host)):
             outages[outage].append(host)
     one_host = "one of the running hosts" if silent else "one host"
-    if not outages:
+    stranded = [text for it in hosts if (text := stranded_proxies(seen.proxies, seen.roster, it, silent))]
+    if not (outages or stranded):
         sentence = f"The cluster survives the failure of any {one_host}. {repair_shortage(seen)}"
         return Survival(sentence.rstrip(), survives_any_host=True)
-    effects = ", and ".join(f"without {_names(them, 'or')} {outage}" for outage, them in outages.items())
-    return Survival(f"Every file keeps a copy if {one_host} fails, but {effects}.")
+    effects = [f"without {_names(them, 'or')} {outage}" for outage, them in outages.items()] + stranded
+    remedy = f" To keep them up, {SECOND_HOST_REMEDY}." if stranded else ""
+    return Survival(f"Every file keeps a copy if {one_host} fails, but {', and '.join(effects)}.{remedy}")
+
+
+def stranded_proxies(proxies: Iterable[Proxy], roster: Roster, host: Host, down: Sequence[Host] = ()) -> str:
+    """Return a clause about the proxies that need `host` while the hosts `down` are lost, or "" if none does.
+
+    A proxy with groups needs an upstream in each group.
+    """
+    usable = {"", *(it.id for it in _replacements(roster, host) if it not in down)}
+    owners: dict[str, set[str]] = defaultdict(set)
+    for proxy in proxies:
+        for it in proxy.upstreams:
+            owners[f"{proxy.name} (group {it.group})" if it.group else proxy.name].add(it.host_id)
+    names = sorted(name for name, ids in owners.items() if host.id in ids and not ids & usable)
+    return f"only {host.name} reaches the upstreams of {names_text(names)}" if names else ""
+
+
+def moving_remedy(roster: Roster, host: Host) -> str:
+    """Return the steps that take the proxies and the login services off a host."""
+    others = _replacements(roster, host)
+    command = f"dws proxy move {shell_word(host.name)} {shell_word(others[0].name) if others else 'NEW_HOST'}"
+    return f"start those applications on another host, and then move them, as in `{command}`"
+
+
+def _replacements(roster: Roster, host: Host) -> list[Host]:
+    return [it for it in roster.hosts if it.id != host.id and not it.state.is_leaving]
 
 
 def _present_failure(seen: Snapshot, status: ClusterStatus) -> str:

@@ -8,8 +8,18 @@ from dws.host.link.client import fetch_reports, newest_roster
 from dws.host.overview.snapshot import Snapshot
 from dws.host.roster import Roster
 from dws.host.roster_store import RosterStore
+from dws.routing.proxies import all_relayed
+from dws.sdk.client import Client
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import DOMAINS, PROXIES
+from dws.tenancy.records.domains import RULE_PARTS
 
 _AGENT_TIMEOUT_S: Final = 3.0
+
+
+def routing_config(client: Client) -> ClusterConfig:
+    """Return the part of the configuration that has the domains and the proxies."""
+    return ClusterConfig(it for kind in (DOMAINS, RULE_PARTS, PROXIES) for it in client.list(kind))
 
 
 def observe_agents(roster: Roster, keys: ClusterKeys) -> Snapshot:
@@ -20,10 +30,12 @@ def observe_agents(roster: Roster, keys: ClusterKeys) -> Snapshot:
 
 def observe(store: RosterStore, saved: Roster | None = None) -> Snapshot:
     """Ask the balancer and the agents. If the roster cannot be read, start from `saved`, or else raise."""
-    status, problem = None, ""
+    status, problem, proxies = None, "", []
     try:
         status = store.client.status()
         roster = store.read()
+        if len(roster.hosts) > 1:
+            proxies = all_relayed(routing_config(store.client))
     except DwsError as error:
         if saved is None:
             raise
@@ -32,4 +44,4 @@ def observe(store: RosterStore, saved: Roster | None = None) -> Snapshot:
     if problem and any(report.generation > roster.generation for report in reports.values()):
         roster = newest_roster(roster, store.keys, _AGENT_TIMEOUT_S)
         reports = fetch_reports(roster.hosts, store.keys, _AGENT_TIMEOUT_S)
-    return Snapshot(roster, reports, status, problem, store.keys.fingerprint())
+    return Snapshot(roster, reports, status, problem, store.keys.fingerprint(), proxies)

@@ -1,6 +1,6 @@
 """The state of a cluster of hosts at one moment, sorted by host."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
@@ -13,6 +13,7 @@ from dws.protocol.messages import (
     FrontEndStatus,
     ServerStatus,
 )
+from dws.tenancy.records.proxies import Proxy
 
 
 class Snapshot(Struct, frozen=True):
@@ -22,6 +23,7 @@ class Snapshot(Struct, frozen=True):
         reports: The reports of the agents that answered, by host id.
         status: None if no leading balancer answered. `error` then says why.
         keys_fingerprint: The fingerprint of the observer's key file.
+        proxies: The proxies and the login services. They are not read in a cluster of one host.
     """
 
     roster: Roster
@@ -29,6 +31,7 @@ class Snapshot(Struct, frozen=True):
     status: ClusterStatus | None
     error: str = ""
     keys_fingerprint: str = ""
+    proxies: Sequence[Proxy] = ()
 
     @property
     def silent(self) -> list[Host]:

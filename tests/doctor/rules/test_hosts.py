@@ -8,7 +8,7 @@ from dws.doctor.rules.hosts import adapted_to_hosts, host_findings
 from dws.host.report import MemoryReport, NodeReport, RepairReport
 from dws.host.roster import HostState
 from dws.protocol.limits import GIB, MIB
-from tests.host.overview.test_overview import cluster
+from tests.host.overview.test_overview import cluster, with_proxy
 
 
 def two_hosts(state=HostState.ACTIVE, answers=True, **report):
@@ -52,6 +52,8 @@ def test_enough_memory_and_two_kills_are_no_findings(memory):
         (two_hosts(repairs=(RepairReport("/d", "index", "/a", 9),)), "problem damage-loss", "lost: /a"),
         (two_hosts(repairs=(RepairReport("/d", "index", "/a", 4000),)), "notice earlier-damage", "lost: /a"),
         (three_hosts(copies=3), "notice not-highly-available", "at most 2"),
+        (with_proxy(three_hosts(), "a"), "notice proxy-on-one-host", "app.test/api"),
+        (with_proxy(two_hosts(answers=False), "b"), "problem host-down", "dws proxy move b a"),
     ],
 )
 def test_each_host_problem_produces_exactly_one_finding(seen, kind, words):

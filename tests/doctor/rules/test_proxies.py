@@ -1,5 +1,7 @@
 """The rules for the proxies of domains, and the alerts that they cause."""
 
+import shlex
+
 import pytest
 from msgspec.structs import replace
 
@@ -17,7 +19,8 @@ PROXY = Proxy("git.test", "/api", UPSTREAMS, changed_at=5.0)
 def gateway(name, states, text="connection refused", changed_at=PROXY.changed_at, state="alive"):
     reports = tuple(UpstreamReport(it, "" if it == "up" else text) for it in states.split())
     report = ProxyReport(PROXY.name, changed_at, reports)
-    return FrontEndStatus(name, "gateway", name, "", {"gateway": ""}, "0.7.0", state, 0.1, proxies=(report,))
+    front_end = FrontEndStatus(name, "gateway", name, "", {"gateway": ""}, "0.9.0", state, 0.1)
+    return replace(front_end, proxies=(report,), host_id="id" if name == "one" else name)
 
 
 def findings(*gateways, proxy=PROXY, has_domain=True):
@@ -56,6 +59,27 @@ def test_problem_names_the_gateway_the_upstreams_and_the_cause():
     assert found.where == "git.test/api" and "dws proxy set git.test/api" in found.next
     for part in ("at the gateway two:", *(it.label for it in UPSTREAMS), "connection refused"):
         assert part in found.text
+
+
+def test_upstream_of_a_missing_host_has_the_remedy_to_move_it():
+    [found] = findings(gateway("two", "down up"))
+    assert found.next.endswith("dws proxy move one NEW_HOST")
+
+
+@pytest.mark.parametrize(
+    ("rule", "may_overtake"),
+    [
+        (Rule(proxy=("10.0.0.8:80",)), True),
+        (Rule(path="/api/*", proxy=("10.0.0.8:80",)), False),
+        (Rule(path="/api/*", respond=403), False),
+    ],
+)
+def test_proxy_that_a_rule_hides_is_a_problem(rule, may_overtake):
+    config = config_of(PROXY, Domain(PROXY.host, is_for_proxies=True, rules=(rule,)))
+    [found] = proxy_findings(config, status())
+    assert (found.level, found.code) == ("problem", "proxy-unreachable") and "rule 1 of" in found.text
+    assert f"dws proxy rm {shlex.quote(found.where)}" in found.next
+    assert ("dws proxy set git.test/api http://127.0.0.1:3000" in found.next) == may_overtake
 
 
 def test_proxy_without_its_domain_is_a_notice_unless_it_was_removed():

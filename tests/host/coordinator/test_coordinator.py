@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dws.errors import Refused, Stale
 from dws.host.coordinator import steps
-from dws.host.coordinator.plan import begin_removal, plan, stranded_proxies
+from dws.host.coordinator.plan import begin_removal, plan
 from dws.host.coordinator.votes import recovered
 from dws.host.etcd.member import Member, version_problem
 from dws.host.moving.rules import moved
@@ -28,7 +28,6 @@ from dws.protocol.messages import (
     BalancerStatus,
     RefusedServer,
 )
-from dws.tenancy.records.proxies import Proxy, ProxyUpstream
 
 ROLES = ("etcd", "balancer", "webserver")
 
@@ -357,16 +356,6 @@ def test_last_host_keeps_one_copy_even_with_two_disks():
     seen.status.servers.append(SimpleNamespace(**vars(seen.status.servers[0]) | {"name": "h1-disk2"}))
     roster = seen.roster.with_host(replace(seen.roster.named("h1"), servers=("h1", "h1-disk2")))
     assert begin_removal(replace(seen, roster=roster), roster.named("h2"), force=False).copies == 1
-
-
-@pytest.mark.parametrize(
-    ("owners", "is_stranded"), [(["h1"], True), (["h1", "gone"], True), (["h1", "h2"], False), ([""], False)]
-)
-def test_proxy_is_stranded_if_only_the_leaving_host_reaches_an_upstream(owners, is_stranded):
-    roster = Cluster().grow(1).roster
-    proxy = Proxy("app.test", upstreams=tuple(ProxyUpstream("http://127.0.0.1:1", it) for it in owners))
-    text = stranded_proxies([proxy], roster, roster.named("h1"))
-    assert ("dws proxy set app.test --on h2" in text) == is_stranded
 
 
 def test_votes_spread_over_regions():

@@ -11,6 +11,7 @@ from dws.host.overview.snapshot import Snapshot
 from dws.host.report import HostReport, NodeReport
 from dws.host.roster import Host, HostState, Roster, Seat
 from dws.protocol.messages import BalancerStatus, ClusterStatus, EtcdMemberStatus, FrontEndStatus
+from dws.tenancy.records import Proxy, ProxyUpstream
 
 
 def cluster(names="abc", disks=1, copies=2):
@@ -46,6 +47,13 @@ def cluster(names="abc", disks=1, copies=2):
             status.balancers.append(BalancerStatus(name, host.balancer.endpoint, state))
             status.etcd.append(EtcdMemberStatus(name, name, str(host.etcd_client), "healthy"))
     return Snapshot(Roster(id="r", hosts=tuple(hosts)), reports, status)
+
+
+def with_proxy(seen, *owners):
+    """Give a snapshot a proxy with one upstream for each owner, which is `HOST` or `GROUP=HOST`."""
+    places = (it.rpartition("=") for it in owners)
+    upstreams = tuple(ProxyUpstream("http://localhost:1", host, host, group) for group, _, host in places)
+    return replace(seen, proxies=[Proxy("app.test", "/api", upstreams)])
 
 
 def assert_vulnerable(seen, text):
@@ -156,3 +164,19 @@ def test_recovery_is_advised_only_if_a_majority_is_silent(names, silent, advice)
         del seen.reports[name]
     assert re.fullmatch(advice, recovery_advice(replace(seen, status=None)))
     assert not recovery_advice(seen)
+
+
+@pytest.mark.parametrize(
+    ("owners", "stranded"),
+    [
+        (["a"], "app.test/api"),
+        (["a", "gone"], "app.test/api"),
+        (["east=a", "west=b", "west=c"], "app.test/api (group east)"),
+        (["a", "b"], ""),
+        (["a", ""], ""),
+    ],
+)
+def test_cluster_does_not_survive_the_only_host_of_a_proxy(owners, stranded):
+    verdict = survival(with_proxy(cluster(), *owners))
+    assert verdict.survives_any_host == (not stranded) == ("--on HOST" not in verdict.sentence)
+    assert (f"only a reaches the upstreams of {stranded}." in verdict.sentence) == bool(stranded)
