@@ -408,6 +408,7 @@ class BlockingInternals:
     cluster_public_key = _blocking_internal(Internals.cluster_public_key)
     setting = _blocking_internal(Internals.setting)
     config = _blocking_internal(Internals.config)
+    app_paths = _blocking_internal(Internals.app_paths)
     usage_of = _blocking_internal(Internals.usage_of)
     bucket_settings = _blocking_internal(Internals.bucket_settings)
     is_folder = _blocking_internal(Internals.is_folder)

@@ -129,6 +129,13 @@ def test_each_setting_has_its_command_until_the_owner_removes_it(log):
     assert log.commands() == expected
 
 
+def test_changed_proxy_of_a_rule_is_listed_with_the_command_that_shows_it(log):
+    log.write(OWNER, "domain add", "git.test", Domain("git.test", is_for_proxies=True))
+    log.write("laptop", "proxy set", "git.test/api#2", Domain("git.test", is_for_proxies=True))
+    assert log.commands() == ["domain show git.test"]
+    assert log.changes().settings[0].entries[0].target == "git.test/api#2"
+
+
 def test_a_removal_is_listed_unless_the_thief_had_added_the_record(log):
     log.write(OWNER, "domain add", "shop.test", Domain("shop.test", "/shop/"))
     for host in ("shop.test", "evil.test"):

@@ -10,6 +10,7 @@ from dws.access.policy import Action, FrontEnd, Principal, has_ended
 from dws.bulk.record import BulkChange
 from dws.errors import BadName, Locked, NotConfigured, Refused
 from dws.protocol.names import check_changeable, checked_site
+from dws.routing.proxies import proxies_of
 from dws.tenancy.app_groups import check_no_apps
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
@@ -98,7 +99,7 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
         keys: The access keys to revoke, because they grant nothing else.
         shared_keys: The access keys that lose their grants for this bucket, and keep their others.
         redirects: The domains that redirect to the target. Each comes after the one to which it redirects.
-        proxies: The names of the proxies on `domains`, which are removed with them.
+        proxies: The names of the proxies on `domains` and `redirects`, which are removed with them.
         certificates: The attached certificates to delete. An ordered one falls out of use with its domain.
         kept_certificates: The wildcard certificates of the domains. They may also cover other host names.
         history_s: How long the bucket's history keeps the removed files.
@@ -171,13 +172,14 @@ def plan_removal(
         raise NotConfigured(f"no such {what}")
     certificates = filter(None, map(config.certificates.get, domains + redirects))
     attached = [it.host for it in certificates if not it.directory]
+    removed = (config.domains[host] for host in domains + redirects)
     return RemovalPlan(
         target=target, settings=config.buckets.get(target.bucket), contents=contents, keys=keys,
         shared_keys=shared_keys, domains=domains, redirects=redirects,
         certificates=[host for host in attached if not host.startswith("*.")],
         kept_certificates=[host for host in attached if host.startswith("*.")],
         history_s=history_of(config.buckets, target.bucket).keep_s,
-        proxies=sorted(it.name for host in domains for it in config.proxies.get(host, ())),
+        proxies=sorted(it.name for each in removed for it in proxies_of(config, each)),
     )  # fmt: skip
 
 

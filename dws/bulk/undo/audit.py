@@ -3,6 +3,7 @@
 It also works out who could read pages at an earlier time. In doubt, they were private.
 """
 
+import re
 from bisect import bisect
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -90,7 +91,7 @@ class AuditTrail:
             return f"{entry.action} {entry.target}" + (f" ({entry.detail})" if entry.detail else "")
         if (
             (subject == "domain" and self._contains(entry.detail))
-            or (subject in ("domain", "proxy", "cert") and self._serves(entry.target.partition("/")[0]))
+            or (subject in ("domain", "proxy", "cert") and self._serves(re.split("[/#]", entry.target)[0]))
             or (subject in ("password", "app-group") and self._contains(entry.target))
             or (subject == "password" and entry.target == ROOT)
         ):

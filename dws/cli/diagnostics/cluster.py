@@ -526,7 +526,7 @@ def why(session: Session, /, name: str, method: str, header: tuple[str, ...]) ->
         # Imported late, because no other command needs the gateway's code.
         import asyncio
 
-        from dws.cli.diagnostics.routes import explain
+        from dws.cli.tenancy.routes import explain
 
         steps = asyncio.run(explain(session, name, method.upper(), header))
         rows = ([output.printable(cell) for cell in it] for it in steps)

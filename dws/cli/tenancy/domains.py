@@ -10,13 +10,14 @@ from dws.cli.help_layout import examples
 from dws.cli.session import Session, client_command, text_command
 from dws.cli.tenancy.certificates import certificate_option, explain_certificates
 from dws.cli.times import keep_seconds
-from dws.primitives.plurals import counted
+from dws.errors import NotConfigured
+from dws.primitives.plurals import counted, names_text
 from dws.primitives.units import is_off
-from dws.sdk.client import Client
+from dws.routing.proxies import proxies_of
 from dws.sdk.password_review import covers_anything
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import DOMAINS, PROXIES, Domain, Proxy, view_of
+from dws.tenancy.records import Domain, Proxy, page_of, view_of
+from dws.tenancy.records.domains import AUTO
 from dws.tenancy.validation import checked_host, unicode_host
 
 _alias_option = click.option(
@@ -30,6 +31,7 @@ _LISTINGS_HELP = "Show the entries of a folder that has no index page."
   dws domain add shop.example.org --to /shop
   dws domain add www.shop.example.org --redirect-to https://shop.example.org
   dws domain ls
+  dws domain show shop.example.org
 """)
 @click.group()
 def domain() -> None:
@@ -95,16 +97,49 @@ def ls(session: Session, /) -> None:
             (it, infos.get(it.host, CertificateInfo(it.host, CertificateState.NONE)))
             for it in client.domains()
         ]
-        proxies = _proxies(client)
+        config = client.internal.config()
     documents = ({**view_of(it), "certificate": certificate_document(info)} for it, info in rows)
     cells = (
-        (_host_text(it), _target_text(it, proxies.get(it.host, ())), info.state, _hsts_text(it))
+        (_host_text(it), _target_text(it, proxies_of(config, it)), info.state, _hsts_text(it))
         for it, info in rows
     )
     empty = "there are no domains; add one with `dws domain add HOST --to PREFIX`"
     session.print_list(documents, ("DOMAIN", "TARGET", "CERTIFICATE", "HSTS"), cells, empty)
     if not session.json:
         explain_certificates(info for _, info in rows if info.state is not CertificateState.NONE)
+
+
+@examples("""
+  dws domain show shop.example.org
+  dws domain show shop.example.org --json | jq .table
+""")
+@domain.command()
+@click.argument("host")
+@client_command
+def show(session: Session, /, host: str) -> None:
+    """Show a domain's settings, guards, headers and actions, and where each was set.
+
+    HOST may also be an alias. A request gets all guards and headers that match it, and the first action that
+    does. `dws why URL` shows those of one request, including the rules in a site's files.
+    """
+    from dws.cli.tenancy.routes import domain_table  # other commands do not need the gateway's code
+
+    with session.client() as client:
+        config = client.internal.config()
+        if (found := config.domain_of(checked_host(host))) is None:
+            raise NotConfigured(f"no such domain: {checked_host(host)}; see `dws domain ls`")
+        rows = domain_table(config, found, client.status(), client.internal.app_paths(""))
+    file = config.declared_by(page_of(found))
+    settings = {
+        "domain": _host_text(found), "aliases": ", ".join(map(unicode_host, found.aliases)) or "none",
+        "certificate": found.certificate or AUTO, "HSTS": _hsts_text(found),
+        "set by": f"the file {file}" if file else "commands",
+    }  # fmt: skip
+    heading = "".join(f"{name:<13}{output.printable(value)}\n" for name, value in settings.items())
+    cells = ([output.printable(it) for it in (row.kind, row.matches, row.text, row.source)] for row in rows)
+    document = view_of(found) | {"declared_by": file or None, "table": [it._asdict() for it in rows]}
+    table = output.table(("STEP", "MATCHES", "EFFECT", "SET BY"), cells)
+    session.print_result(document, f"{heading}\n{table}")
 
 
 def _hsts_seconds(text: str) -> int:
@@ -167,15 +202,11 @@ def set_(
 def rm(session: Session, /, host: str, allow_public: bool) -> None:
     """Remove a domain with its rules, aliases and proxies. Its files stay."""
     with session.client() as client:
-        proxies = _proxies(client)
+        config = client.internal.config()
         removed = prompts.asking(client.remove_domain)(host, allow_public=allow_public)
         output.say(f"removed the domain {_host_text(removed)}")
-        for proxy in proxies.get(removed.host, ()):
+        for proxy in proxies_of(config, config.domains.get(removed.host, removed)):
             output.say(output.printable(f"removed the proxy {proxy.name}"))
-
-
-def _proxies(client: Client) -> dict[str, list[Proxy]]:
-    return ClusterConfig([*client.list(DOMAINS), *client.list(PROXIES)]).proxies
 
 
 def _host_text(domain: Domain) -> str:
@@ -185,10 +216,7 @@ def _host_text(domain: Domain) -> str:
 
 def _target_text(domain: Domain, proxies: Sequence[Proxy] = ()) -> str:
     own = f"redirects to {domain.redirect_to}" if domain.redirect_to else f"serves {domain.target}"
-    passed = [
-        f"passes {it.path or 'all paths'} to {', '.join(up.label for up in it.upstreams)}"
-        for it in proxies[::-1]
-    ]
+    passed = [f"proxies {names_text([it.name for it in proxies])}"] * bool(proxies)
     passed += [f"has {counted(len(domain.rules), 'rule')}"] * bool(domain.rules)
     parts = passed if domain.is_for_proxies and passed else [own, *passed]
     parts += ["lists folders"] * domain.listings

@@ -257,7 +257,7 @@ def _reversals(domain: Domain, changes: str) -> list[Words]:
         if "domain add" in changes:
             return [("rm", domain.host)]
         # The change of a proxy also stores its domain again, which is no reason to remove that.
-        return [("set", domain.host, "--hsts", "off") if "HSTS" in changes else ("ls",)]
+        return [("set", domain.host, "--hsts", "off") if "HSTS" in changes else ("show", domain.host)]
     if domain.is_for_proxies:
         return []  # it returns with its first proxy
     if domain.is_for_previews:

@@ -39,7 +39,7 @@ def test_proxy_is_added_changed_protected_and_removed(shared_cluster, upstream, 
     assert (list(proxy.sealed_headers), admin.get(page_of(proxy))) == (["x-key"], "<p>Später".encode())
     assert "secret" not in str(admin.stat([page_of(proxy)])[0].record.extra)
     assert json.loads(changed.stdout)["upstreams"][0]["host"] == proxy.upstreams[0].host_name
-    for command in ("proxy ls", "proxy ls --json", "sites", "sites --json", "domain ls", "audit"):
+    for command in ("proxy ls", "proxy ls --json", "sites", "sites --json", f"domain show {name}", "audit"):
         listing = run(*command.split()).stdout
         assert upstream in listing and "secret" not in listing
 

@@ -30,7 +30,7 @@ THROUGH_TUNNEL = {
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
         "proxy ls", "bucket uploads", "bucket abort-uploads shop", "bucket prune-releases blog --yes",
         "logs", "bucket confirm shop", "apply cluster.toml", "export --name test",
-        "trace heartbeats --for 100ms", "cert dns ls",
+        "trace heartbeats --for 100ms", "cert dns ls", "domain show shop.test",
         "cert dns add shop.test rfc2136 server=127.0.0.1 key_name=dws secret=AA==",
     ],
     exits.NOT_FOUND: [

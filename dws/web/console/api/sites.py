@@ -19,6 +19,7 @@ from dws.protocol.names import SITE_DEPTH_MAX, folders_above, name_error, reserv
 from dws.protocol.releases import PREVIEW, read_state, state_name
 from dws.protocol.traffic import INTERVAL_S
 from dws.protocol.urls import is_rules_file
+from dws.routing.proxies import proxies_of
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.publication import domain_hazards, files_published_by
 from dws.sdk.site_calls import SiteInfo, sites_in
@@ -278,7 +279,7 @@ def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInf
         **selected(view_of(domain), "redirect_to"),
         "url": url,
         "certificate": certificate_summary(info),
-        "proxies": sorted(it.name for it in call.caller.config.proxies.get(domain.host, ())),
+        "proxies": sorted(it.name for it in proxies_of(call.caller.config, domain)),
         **call.caller.declaration(domain),
         **shown(_domain_fact(call, domain.host)),
     }

@@ -1,10 +1,11 @@
-"""`dws why URL` tells what a gateway does with a request."""
+"""`dws why URL` tells what a gateway does with a request, and `dws domain show` with all of a domain's."""
 
 import json
 
 import pytest
 
 import dws
+from dws.tenancy.records import Rule
 from tests.sdk.test_password_review import LOCKED, Shop
 from tests.support.launcher.launch import launch
 from tests.support.launcher.transports import both_transports
@@ -55,3 +56,41 @@ def test_why_says_when_it_cannot_know_the_answer(tmp_path):
             assert refused.exit_code and reason in refused.stderr and not refused.stdout
         assert "refuse with 404" in cluster.command("why", f"{shop.host}/missing").stdout
         assert "require an access key" in cluster.command("why", f"dws.test{shop.folder}").stdout
+
+
+def test_commands_know_every_proxy_of_a_domain_by_its_name(shared_cluster, tmp_path):
+    shop, admin, run = Shop(shared_cluster, tmp_path), shared_cluster.admin, shared_cluster.command
+    rules = [
+        Rule(path="/api/*", methods=("POST",), proxy=("localhost:9",), request_headers={"X-Key": "secret"}),
+        Rule(path="/api/*", proxy=("localhost:9/v1",), rate_limit="10/s"),
+        Rule(path="/old", redirect="/new", status=302),
+    ]
+    admin.set_domain(shop.host, rules=rules, aliases=[f"www.{shop.host}"])
+    for path in ("", "/cart"):
+        admin.add_proxy(shop.host + path, ["localhost:9"])
+    admin.set_password(f"{shop.host}/cart", "bob", "secret")
+    second = f"{shop.host}/api#2"
+
+    table = json.loads(run("domain", "show", f"www.{shop.host}", "--json").stdout)["table"]
+    assert [(it["kind"], it["matches"], it["source"]) for it in table] == [
+        ("guard", "/api/*", "rule 2"),
+        ("guard", "/cart/*", f"dws password set {shop.folder}cart/"),
+        ("headers", "POST /api/*", "rule 1"),
+        ("action", "POST /api/*", "rule 1"),
+        ("action", "/api/*", "rule 2"),
+        ("action", "/old", "rule 3"),
+        ("action", "/cart/*", f"dws proxy add {shop.host}/cart"),
+        ("action", "/*", f"dws domain add {shop.host}"),
+        ("action", "/*", f"dws proxy add {shop.host}"),
+    ]
+    assert "no such domain" in run("domain", "show", "none.test", check=False).stderr
+
+    assert shop.visit("/api/a") == 503
+    until(lambda: f"proxy={second}" in run("logs", "--site", second).stdout, "the log entry")
+    commands = [
+        ("domain", "show", shop.host), ("domain", "ls"), ("why", f"{shop.host}/api/a"), ("sites",),
+        ("bucket", "rm", "-r", shop.folder, "--dry-run"), ("domain", "rm", shop.host, "--allow-public"),
+    ]  # fmt: skip
+    for command in commands:
+        result = run(*command)
+        assert second in result.stdout + result.stderr and "secret" not in result.stdout, command

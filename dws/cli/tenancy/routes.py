@@ -1,32 +1,39 @@
-"""`dws why URL`, which runs the gateways' matcher on what the caller's own key can read."""
+"""Describes routes: that of one request for `dws why URL`, and all of a domain for `dws domain show`.
 
-from collections.abc import Sequence
+`dws why` runs the gateways' matcher on what the caller's own key can read.
+"""
+
+from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Final, NamedTuple, cast
 from urllib.parse import quote, unquote, urlsplit
 
 from dws.access.basic_auth import AuthRule
-from dws.access.password_settings import Password
+from dws.access.password_settings import Password, setting_for
 from dws.access.site_rules import Redirect
 from dws.cli.session import Session
 from dws.errors import BadRequest
 from dws.primitives.cache import Cache, Section
+from dws.primitives.printable import shell_word
 from dws.protocol.addresses import SAFE_IN_PATH, is_local_name, is_reserved_host
 from dws.protocol.limits import MIB
 from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
 from dws.protocol.urls import VERSIONS, normalize_path
 from dws.routing import actions
-from dws.routing.guards import Block, Guard, Token
+from dws.routing.guards import Block, Guard, Token, guards_of
 from dws.routing.matcher import Match, match
+from dws.routing.proxies import actions_of, preceded_rule, proxies_of
 from dws.routing.rules import AddressList, Login, RateLimit
-from dws.routing.table import Backend, compile_table
+from dws.routing.table import Backend, RouteTable, compile_table
 from dws.sdk.async_client import connect_async
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.tenancy.config import ClusterConfig, PasswordSetting
-from dws.tenancy.records import Rule
+from dws.tenancy.passwords import shown_prefix
+from dws.tenancy.proxies import describe_options
+from dws.tenancy.records import Domain, Proxy, Rule, page_of
 from dws.tenancy.validation import checked_host, is_dns_name
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_files import SiteFiles
@@ -42,6 +49,15 @@ class Step(NamedTuple):
     """A guard, a change of headers or the action of a request, and where it was set."""
 
     kind: str
+    text: str
+    source: str
+
+
+class Row(NamedTuple):
+    """A step of a domain, with the requests that it applies to."""
+
+    kind: str
+    matches: str
     text: str
     source: str
 
@@ -76,13 +92,12 @@ async def explain(session: Session, address: str, method: str, headers: Sequence
     async with connect_async(session.address, **session.client_options()) as client:
         config, status = await client.internal.config(), await client.status()
         host = _routed_host(config, status, host, port, is_site=folder is not None)
-        running = [Backend(it.prefix, None, is_upstream(it.app)) for it in status.apps if it.state != DEAD]
         reserved, answers = await client.internal.app_paths(""), []
         link = cast(ClusterLink, _Link(cast(LoopRunner, client.internal.runner), session.address))
         # Gateways do not report --listings, or what they remember of a stopped app. So all cases must agree.
         for listings, may_be_proxy, is_dormant in product((False, True), repeat=3):
             stopped = [Backend(it, None, may_be_proxy, is_dormant) for it in reserved]
-            table = compile_table(config, host, stopped + running, folder or "")
+            table = compile_table(config, host, stopped + _running(status), folder or "")
             is_version = not table.host and path.startswith(VERSIONS)
             if is_version or not table.is_for_site(method, path):
                 raise _unknown("it is for dws itself, and not for a site")
@@ -95,11 +110,97 @@ async def explain(session: Session, address: str, method: str, headers: Sequence
             found = await reader.answer(match(table, key, listings=listings))
             if isinstance(found.action, actions.ReleaseData):
                 raise _unknown("it may be the link to a preview; see `dws releases`")
-            answers.append(_steps(found))
+            answers.append(_steps(found, table))
             if [it.text for it in answers[-1]] != [it.text for it in answers[0]]:
                 cause = "--listings" if listings else "how long its app has been down, and of what kind it is"
                 raise _unknown(f"the gateway's answer depends on {cause}")
     return answers[-1]
+
+
+def _running(status: ClusterStatus) -> list[Backend]:
+    return [Backend(it.prefix, None, is_upstream(it.app)) for it in status.apps if it.state != DEAD]
+
+
+def domain_table(
+    config: ClusterConfig, domain: Domain, status: ClusterStatus, reserved: Sequence[str]
+) -> list[Row]:
+    """Return a domain's guards, its headers, and its actions in order. `reserved` has the apps' prefixes."""
+    apps = [Backend(it, None, may_be_proxy=False) for it in reserved] + _running(status)
+    table = compile_table(config, domain.host, apps)
+    return [*_guard_rows(table, domain), *_action_rows(table, domain)]
+
+
+def _guard_rows(table: RouteTable, domain: Domain) -> Iterator[Row]:
+    config, root = table.config, f"{table.root}/"
+    for each in table.rules.all:
+        for guard in guards_of(each):
+            yield _rule_row(config, domain, each.index, "guard", _guard_text(guard))
+        if each.rule.no_password:
+            yield _rule_row(config, domain, each.index, "guard", "require no password")
+    inner = (config.passwords[it] for it in sorted(config.passwords) if it[0].startswith(root) and not it[1])
+    settings = dict.fromkeys(filter(None, (setting_for(config, root), *inner)))
+    for setting in settings if domain.prefix or domain.is_for_proxies else ():
+        files = {config.declared_by(page_of(it)) for it in setting.users.values()}
+        command = f"dws password set {shell_word(shown_prefix(setting.prefix))}"
+        source = ", ".join(f"the file {it}" if it else command for it in sorted(files))
+        yield Row("guard", f"/{setting.prefix[len(root) :]}*", _guard_text(Password(setting, "")), source)
+    for index, rule in enumerate(domain.rules):
+        if rule.has_headers:
+            yield _rule_row(config, domain, index, "headers", _headers_text(rule))
+
+
+def _action_rows(table: RouteTable, domain: Domain) -> Iterator[Row]:
+    """Yield the actions in the order of the matcher: the rules, the backends, the site and its backend."""
+    config = table.config
+    for action in actions_of(config, domain):
+        if isinstance(action, Rule):
+            text = f"send a fixed response with status {action.respond}"
+            if action.redirect:
+                text = f"redirect to {action.redirect} with status {action.status or '301 or 308'}"
+            yield _rule_row(config, domain, domain.rules.index(action), "action", text)
+        elif action.rule_number:
+            text = f"pass to {_proxy_text(table, action)}"
+            yield _rule_row(config, domain, action.rule_number - 1, "action", text)
+        elif preceded_rule(domain, action) is not None:
+            yield _backend_row(table, Backend(f"{table.root}{action.path}/", action))
+    if domain.redirect_to or domain.is_for_previews:
+        text = f"redirect to {domain.redirect_to}" if domain.redirect_to else "send the files of a preview"
+        yield Row("action", "/*", text, _source(config, domain, f"dws domain add {shell_word(domain.host)}"))
+        return
+    yield from (_backend_row(table, it) for it in table.backends if not it.precedes)
+    if domain.prefix:
+        text = f"send the files of {domain.prefix}" + ", and list folders" * domain.listings
+        yield Row("action", "/*", text, _source(config, domain, f"dws domain add {shell_word(domain.host)}"))
+    if table.root_backend and not table.root_backend.precedes:
+        yield _backend_row(table, table.root_backend)
+
+
+def _rule_row(config: ClusterConfig, domain: Domain, index: int, kind: str, text: str) -> Row:
+    rule, file = domain.rules[index], config.declared_by(page_of(domain))
+    headers = (f"with {name}: {it}" if it else f"without {name}" for name, it in rule.match_headers.items())
+    matches = [",".join(rule.methods), rule.path, *(f"except {it}" for it in rule.except_paths), *headers]
+    source = f"rule {index + 1} in the file {file}" if file else f"rule {index + 1}"
+    return Row(kind, " ".join(matches).lstrip(), text, source)
+
+
+def _backend_row(table: RouteTable, backend: Backend) -> Row:
+    text, source = "pass to the app", backend.source
+    if proxy := backend.proxy:
+        command = f"dws proxy add {shell_word(proxy.host + proxy.path)}"
+        text, source = f"pass to {_proxy_text(table, proxy)}", _source(table.config, proxy, command)
+    return Row("action", f"{table.path_of(backend)}/*", text, source)
+
+
+def _source(config: ClusterConfig, record: Domain | Proxy, command: str) -> str:
+    return f"the file {file}" if (file := config.declared_by(page_of(record))) else command
+
+
+def _proxy_text(table: RouteTable, proxy: Proxy) -> str:
+    """Describe where a proxy sends its requests. A route's own copy of a proxy lacks its number."""
+    others = proxies_of(table.config, table.config.domains[proxy.host])
+    name = next(it.name for it in others if it.key == proxy.key)
+    targets = " or ".join(it.label for it in proxy.upstreams)
+    return ", ".join([f"{targets} (proxy {name})", *describe_options(proxy)])
 
 
 def _routed_host(
@@ -127,10 +228,10 @@ def _unknown(reason: str) -> BadRequest:
     return BadRequest(f"cannot tell what this request gets, because {reason}")
 
 
-def _steps(found: Match) -> list[Step]:
+def _steps(found: Match, table: RouteTable) -> list[Step]:
     steps = [Step("guard", _guard_text(it), it.source) for it in found.guards]
     steps += [Step("headers", _headers_text(it.rule), it.source) for it in found.header_rules]
-    return [*steps, Step("action", _action_text(found.action), found.action.source)]
+    return [*steps, Step("action", _action_text(found.action, table), found.action.source)]
 
 
 def _headers_text(rule: Rule) -> str:
@@ -163,13 +264,12 @@ def _guard_text(guard: Guard) -> str:
     return "require a password of a rule file"
 
 
-def _action_text(action: actions.Action) -> str:
+def _action_text(action: actions.Action, table: RouteTable) -> str:
     match action:
         case actions.File():
             return f"send {action.name} with status {action.status}"
         case actions.Forward(backend=Backend(proxy=proxy)):
-            targets = " or ".join(it.label for it in proxy.upstreams) if proxy else "the app"
-            return f"pass {action.path} to {targets}"
+            return f"pass {action.path} to {_proxy_text(table, proxy) if proxy else 'the app'}"
         case Redirect():
             return f"redirect to {action.location} with status {action.status}"
         case actions.Respond():
