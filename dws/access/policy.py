@@ -8,7 +8,6 @@ The tables in docs/operations/security.md are generated from `decide`.
 
 from collections.abc import Collection
 from enum import Enum, auto
-from functools import lru_cache
 from math import inf
 from typing import Final, NamedTuple, Self
 
@@ -117,12 +116,6 @@ class Principal(Struct, frozen=True):
     def has_grant_in(self, bucket: str, *actions: Action) -> bool:
         """Return True if a grant names this bucket in particular, or a folder in it."""
         return any(it.startswith(f"/{bucket}/") for action in actions for it in self.prefixes(action))
-
-
-@lru_cache(1)
-def deployable_sites(config: ClusterConfig) -> frozenset[str]:
-    """Return the prefixes that the deploy grant of any access key names, except the root."""
-    return frozenset(prefix for key in config.keys.values() for prefix in key.deploy) - {ROOT}
 
 
 _READS: Final = (Action.READ, Action.LIST)

@@ -6,7 +6,6 @@ moment, and have not changed since.
 
 from collections.abc import Mapping
 from enum import Enum
-from functools import lru_cache
 from math import inf
 
 from msgspec import UNSET
@@ -119,14 +118,8 @@ def _serves(domain: Domain, buckets: Mapping[str, Bucket], name: str) -> bool:
 
 def is_published(config: ClusterConfig, site: str) -> bool:
     """Return True if a domain serves exactly this prefix, and the `private` setting does not close it."""
-    host = hosts_by_prefix(config).get(site)
-    return host is not None and visibility(config, site, host).is_open
-
-
-@lru_cache(1)
-def hosts_by_prefix(config: ClusterConfig) -> Mapping[str, str]:
-    """Return one host name for each prefix that has a domain."""
-    return {domain.prefix: domain.host for domain in config.domains.values() if domain.prefix}
+    host = config.host_serving(site)
+    return bool(host) and visibility(config, site, host).is_open
 
 
 def is_public(config: ClusterConfig, name: str, added_before: float = inf) -> bool:
@@ -145,9 +138,10 @@ def public_prefixes(config: ClusterConfig, site: str) -> tuple[str, ...]:
     folder = f"{site}/"
     if is_public(config, folder):
         return (folder,)
-    prefixes = {domain.prefix for domain in config.domains.values()}
+    domains = config.domains_by_folder.get(top_folder(site), ()) if site else config.domains.values()
+    prefixes = {domain.prefix for domain in domains}
     patterns: list[str] = []
-    for name in [top_folder(site)] if site else config.buckets:
+    for name in [top_folder(site)] if site else sorted(config.buckets):
         prefixes |= {f"/{name}/{key}" for key in ("", *config.buckets.get(name, DEFAULTS).public_prefixes)}
         patterns += (
             f"{PATTERN_MARK}/{name}/{it}" for it in patterns_in(config, folder if site else f"/{name}/")

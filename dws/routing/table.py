@@ -147,7 +147,7 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
     backends = tuple(sorted(by_prefix.values(), key=lambda it: len(it.prefix), reverse=True))
 
     # The character after the slash is `0`, so this is the range of the prefixes below the root.
-    every = _password_scopes(config)
+    every = config.password_scopes
     scopes = every[bisect_left(every, (f"{root}/",)) : bisect_left(every, (f"{root}0",))]
     lowered = {(prefix.lower(), previews): config.passwords[prefix, previews] for prefix, previews in scopes}
     with_rules = tuple(dict.fromkeys(it.host for it in (domain, owner) if it and it.rules))
@@ -181,8 +181,3 @@ def _rule_set(config: ClusterConfig, hosts: tuple[str, ...]) -> RuleSet:
 @lru_cache(1)
 def _rule_sets(config: ClusterConfig) -> dict[tuple[str, ...], RuleSet]:
     return {}
-
-
-@lru_cache(1)
-def _password_scopes(config: ClusterConfig) -> list[tuple[str, bool]]:
-    return sorted(config.passwords)

@@ -4,8 +4,9 @@ from bisect import insort
 from collections.abc import Iterable, Iterator, Mapping
 from copy import copy
 from functools import cached_property
-from itertools import dropwhile
+from itertools import dropwhile, product
 from math import inf
+from operator import attrgetter
 from types import NoneType
 from typing import Final, TypeVar, cast
 
@@ -106,7 +107,7 @@ class Stored(Struct, frozen=True, gc=False):
 _NO_PAGE: Final = Stored(None)
 #: The indexes that are computed on demand, each with the types of record that it depends on.
 _DERIVED: Final[dict[str, set[type]]] = {
-    "proxies": {Proxy, Domain}, "app_groups": {AppGroups}, "passwords": {SitePassword, Bucket},
+    "proxies": {Proxy}, "app_groups": {AppGroups}, "deployable_sites": {AccessKey},
     "certificates": {HostCertificate, Domain}, "dns_providers": {DnsProvider}, "binding": {AccountBinding},
     "has_private": {Bucket, NoneType}, "preview_domain": {Domain},
 }  # fmt: skip
@@ -173,6 +174,8 @@ class ClusterConfig:
         if "domains" in indexes:
             vars(after).pop("domains_by_folder", None)
             vars(after).pop("domains_by_name", None)
+        if "passwords" in indexes:
+            vars(after).pop("password_scopes", None)
         vars(after).update(indexes)
         return after
 
@@ -194,14 +197,17 @@ class ClusterConfig:
         if NoneType in types:
             self.withheld = {prefix: page for page, it in self.pages.items() for prefix in it.required}
         settings = [it.setting for it in both]
-        self._index_buckets([it.name for it in settings if isinstance(it, Bucket)])
-        self._index_keys([it for it in settings if isinstance(it, AccessKey)])
+        reused = self._index_buckets([it.name for it in settings if isinstance(it, Bucket)])
+        self._index_keys({it.id for it in settings if isinstance(it, AccessKey)})
         self._index_domains([it.host for it in settings if isinstance(it, Domain | RulePart)])
+        if "passwords" in vars(self):
+            self._index_passwords({it.prefix for it in settings if isinstance(it, SitePassword)}, reused)
         for name in (name for name, sources in _DERIVED.items() if sources & types):
             vars(self).pop(name, None)
 
-    def _index_buckets(self, names: list[str]) -> None:
-        self.buckets = self.buckets.copy() if names else self.buckets
+    def _index_buckets(self, names: list[str]) -> set[str]:
+        """Update `buckets`. Return the names among these whose earlier passwords may have ended."""
+        old, self.buckets = self.buckets, self.buckets.copy() if names else self.buckets
         for name in names:
             if isinstance(bucket := self.records.get(bucket_page(name)), Bucket):
                 self.buckets[name] = bucket
@@ -209,13 +215,38 @@ class ClusterConfig:
                 self.buckets.pop(name, None)
         if self._has_keys and (root := self.buckets.get(ROOT, DEFAULTS)).public is None:
             self.buckets = self.buckets | {ROOT: replace(root, public=False, closed_at=inf)}
+        ends = attrgetter("name_reused_at", "grants_since")
+        return {it for it in names if ends(old.get(it, DEFAULTS)) != ends(self.buckets.get(it, DEFAULTS))}
 
-    def _index_keys(self, changed: list[AccessKey]) -> None:
-        if any(it.id in self.keys or it.revoked_at for it in changed) or not self.keys:
-            # Several records may have the same id.
-            self.keys = {it.id: it for it in (*self._all(AccessKey), *self.in_use(AccessKey))}
-        elif changed:
-            self.keys = self.keys | {it.id: it for it in changed}
+    def _index_keys(self, ids: set[str]) -> None:
+        if not ids:
+            return
+        self.keys = self.keys.copy()
+        for key_id in ids:
+            self.keys.pop(key_id, None)
+        # Several records may have the same id.
+        holders = (it for it in self._unsorted(AccessKey) if it.id in ids)
+        self.keys |= {it.id: it for it in sorted(holders, key=lambda it: (not it.revoked_at, it.name))}
+
+    def _index_passwords(self, prefixes: set[str], folders: set[str]) -> None:
+        """Update `passwords` for some prefixes, and for all prefixes in some top-level folders."""
+        if folders:
+            prefixes |= {it.prefix for it in self._unsorted(SitePassword) if top_folder(it.prefix) in folders}
+        if not prefixes:
+            return
+        vars(self).pop("password_scopes", None)
+        self.passwords = self.passwords.copy()
+        for scope in product(prefixes, (False, True)):
+            self.passwords.pop(scope, None)
+        self.passwords |= self._grouped(it for it in self._unsorted(SitePassword) if it.prefix in prefixes)
+
+    def _grouped(self, passwords: Iterable[SitePassword]) -> dict[tuple[str, bool], PasswordSetting]:
+        found: dict[tuple[str, bool], PasswordSetting] = {}
+        # An unreadable record has no hash. It takes precedence, and so lets nobody in under its user name.
+        ordered = sorted(passwords, key=lambda it: (it.prefix, it.user, not it.scrypt))
+        for it in passwords_in_force(ordered, self.buckets):
+            found.setdefault((it.prefix, it.previews), PasswordSetting(it.prefix)).users[it.user] = it
+        return found
 
     def _index_domains(self, hosts: list[str]) -> None:
         if not hosts:
@@ -228,6 +259,9 @@ class ClusterConfig:
             else:
                 self.domains.pop(host, None)
         changed = [it for host in set(hosts) for it in (old.get(host), self.domains.get(host)) if it]
+        relays = any(rule.proxy or rule.forward_auth for domain in changed for rule in domain.rules)
+        if relays or not set(hosts).isdisjoint(it.host for it in self._unsorted(Proxy)):
+            vars(self).pop("proxies", None)
         if "domains_by_name" in vars(self):
             self._index_names(changed)
         if "domains_by_folder" in vars(self):
@@ -263,21 +297,24 @@ class ClusterConfig:
         return "" if removal_time(stored.setting) else stored.mark.file
 
     def in_use(self, record_type: type[_Setting]) -> list[_Setting]:
-        """Return the records of one type, except those that are removed or revoked."""
-        return [it for it in self._all(record_type) if not removal_time(it)]
+        """Return the records of one type in the order of their pages, except removed and revoked ones."""
+        return [it for it in self.pages_of(record_type).values() if not removal_time(it)]
 
     def pages_of(self, record_type: type[_Setting]) -> dict[str, _Setting]:
         """Return the records of one type by page name, including those that mark a removal."""
-        return {page: cast(_Setting, self.records[page]) for page in self._by_type.get(record_type, ())}
+        pages = sorted(self._by_type.get(record_type, ()))
+        return {page: cast(_Setting, self.records[page]) for page in pages}
 
-    def _all(self, record_type: type[_Setting]) -> Iterable[_Setting]:
-        return self.pages_of(record_type).values()
+    def _unsorted(self, record_type: type[_Setting]) -> Iterable[_Setting]:
+        """Return the records of one type quickly. A domain among them lacks the rules of its parts."""
+        return cast("Iterable[_Setting]", self._by_type.get(record_type, {}).values())
 
     @cached_property
     def proxies(self) -> dict[str, list[Proxy]]:
         """The proxies that have their own records, by the name of their domain, the longest path first.
 
-        `dws.routing.proxies` adds those that are stored in a domain's rules.
+        `dws.routing.proxies` adds those that are stored in a domain's rules. The next configuration shares
+        this object only if none of them has changed, and no login service either.
         """
         found: dict[str, list[Proxy]] = {}
         for proxy in sorted(self.in_use(Proxy), key=lambda it: (-len(it.path), it.path)):
@@ -293,10 +330,17 @@ class ClusterConfig:
     @cached_property
     def passwords(self) -> dict[tuple[str, bool], PasswordSetting]:
         """The site passwords, by their prefix and by whether they are only for previews."""
-        found: dict[tuple[str, bool], PasswordSetting] = {}
-        for it in passwords_in_force(self._all(SitePassword), self.buckets):
-            found.setdefault((it.prefix, it.previews), PasswordSetting(it.prefix)).users[it.user] = it
-        return found
+        return self._grouped(self._unsorted(SitePassword))
+
+    @cached_property
+    def password_scopes(self) -> list[tuple[str, bool]]:
+        """The keys of `passwords`, sorted."""
+        return sorted(self.passwords)
+
+    @cached_property
+    def deployable_sites(self) -> frozenset[str]:
+        """The prefixes that the deploy grant of any access key names, except the root."""
+        return frozenset(prefix for key in self.keys.values() for prefix in key.deploy) - {ROOT}
 
     @cached_property
     def certificates(self) -> dict[str, HostCertificate]:
@@ -338,7 +382,7 @@ class ClusterConfig:
     def preview_domain(self) -> Domain | None:
         """The newest preview domain, which links use. Earlier ones keep serving the same previews."""
         domains = (it for it in self.domains.values() if it.is_for_previews)
-        return max(domains, key=lambda it: it.created_at, default=None)
+        return min(domains, key=lambda it: (-it.created_at, it.host), default=None)
 
     def bucket(self, name: str) -> Bucket | None:
         """Return the settings of a bucket, or None if it has none or was removed."""
@@ -353,6 +397,11 @@ class ClusterConfig:
     def domain_of(self, host: str) -> Domain | None:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
         return self.domains_by_name.get(host) or self.domains_by_name.get(wildcard_for(host))
+
+    def host_serving(self, prefix: str) -> str:
+        """Return the last host name, in name order, of the domains that serve exactly this prefix, or ""."""
+        nearby = self.domains_by_folder.get(top_folder(prefix), ())
+        return next((it.host for it in reversed(nearby) if it.prefix == prefix), "")
 
     def dns_provider_of(self, host: str) -> DnsProvider | None:
         """Return the DNS provider of the longest domain that is a normalized host name or is above it."""

@@ -69,7 +69,7 @@ def parse_preview_host(config: ClusterConfig, host: str) -> PreviewHost | None:
     if domain is None or not domain.is_for_previews or not _HASH.match(host):
         return None
     spelled = suffix and "/" + suffix[1:].replace("---", ".").replace("--", "/")
-    site = _configured_sites(config).get(suffix, spelled)
+    site = _configured_sites(config).get(suffix, spelled) if suffix.startswith("--") else spelled
     if _suffix(site) != suffix:
         return None
     nearby = (it for top in (top_folder(site), "") for it in config.domains_by_folder.get(top, ()))

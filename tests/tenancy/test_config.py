@@ -8,8 +8,11 @@ from msgspec.structs import replace
 from dws.access.visibility import Visibility, visibility
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
+from dws.routing.proxies import all_relayed
 from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy, Setting, SitePassword, extra_of, page_of
+from dws.tenancy.records.buckets import Identity, Lineage
+from dws.tenancy.records.domains import Rule
 from tests.balancer.desk import record
 
 
@@ -119,24 +122,29 @@ def test_a_new_configuration_decodes_only_the_records_that_have_changed() -> Non
 def test_updated_configuration_has_the_indexes_of_a_new_one(seed) -> None:
     draw = random.Random(seed)
     names = ["a", "b", "c"]
+    lineages = [None, Lineage(Identity(name_reused_at=3.0)), Lineage(is_retired=True)]
+    rules = [(), (Rule(proxy=("127.0.0.1:1",)),), (Rule(forward_auth="http://127.0.0.1:2/"),)]
 
     def drawn() -> Setting:
         name, folder, at = draw.choice(names), draw.choice(names), draw.choice([0.0, 0.0, 5.0])
         aliases = (f"www.{name}.test",) * draw.randrange(2)
         return draw.choice(
             [
-                Bucket(name, public=draw.choice([True, False]), removed_at=at),
-                Domain(f"{name}.test", f"/{folder}/", aliases=aliases, removed_at=at),
-                AccessKey(name, name + draw.choice("12"), revoked_at=at),
+                Bucket(name, public=draw.choice([True, False]), removed_at=at, lineage=draw.choice(lineages)),
+                Domain(
+                    f"{name}.test", f"/{folder}/", aliases=aliases, rules=draw.choice(rules), removed_at=at
+                ),
+                AccessKey(name, draw.choice("123"), deploy=(f"/{folder}/",), revoked_at=at),
                 Proxy(f"{name}.test", f"/{folder}", removed_at=at),
-                SitePassword(f"/{folder}/", name, removed_at=at),
+                SitePassword(f"/{folder}/", name, draw.random() < 0.3, b"hash", draw.choice([1.0, 4.0]), at),
             ]
         )
 
     def indexes(config: ClusterConfig) -> list[object]:
         users = {scope: it.users for scope, it in config.passwords.items()}
         own = "checksum records buckets keys domains domains_by_name domains_by_folder proxies has_private"
-        return [users, *(getattr(config, it) for it in own.split())]
+        own += " password_scopes deployable_sites"
+        return [users, config.in_use(Domain), *(getattr(config, it) for it in own.split())]
 
     pages, config = {}, ClusterConfig(has_keys=True)
     for version in range(1, 300):
@@ -147,3 +155,12 @@ def test_updated_configuration_has_the_indexes_of_a_new_one(seed) -> None:
         config = config.updated(written.values(), gone)
         assert indexes(config) == indexes(ClusterConfig(pages.values(), has_keys=True))
         assert indexes(earlier) == expected
+        assert config.proxies is not earlier.proxies or all_relayed(config) == all_relayed(earlier)
+
+
+def test_change_of_one_customer_keeps_the_proxies_and_passwords_of_the_others() -> None:
+    earlier = config_of(Domain("a.test", "/a/"), Proxy("a.test", "/api"), SitePassword("/a/", "ann"))
+    proxies, passwords = earlier.proxies, earlier.passwords
+    config = earlier.updated(map(stored, [Bucket("b"), Domain("b.test", "/b/"), SitePassword("/b/", "bob")]))
+    assert config.proxies is proxies
+    assert config.passwords["/a/", False] is passwords["/a/", False] and ("/b/", False) in config.passwords

@@ -12,6 +12,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
+from math import inf
+from operator import is_
 from random import Random
 from typing import Final, NamedTuple
 
@@ -157,6 +159,20 @@ class _Source(NamedTuple):
     is_chosen: bool = False
 
 
+class _Survey(NamedTuple):
+    """The names that a gateway can certify, and those of them that need an order.
+
+    It holds from `made_at` to `until`, for every configuration that shares the indexes in `inputs`.
+    """
+
+    inputs: tuple[object, ...]
+    made_at: float
+    until: float
+    usable: dict[str, HostCertificate]
+    sources: dict[str, _Source]
+    needy: dict[str, _Source]
+
+
 class Issuer:
     """Orders or signs, and renews, the certificates of all domains, of `own_hosts` and of admitted previews.
 
@@ -175,8 +191,7 @@ class Issuer:
         self._name = name
         self._started_at = time.time()
         self._challenges = challenges
-        self._sources: tuple[ClusterConfig | None, dict[str, _Source]] = None, {}
-        """A configuration, and the result of `_sources_in` for it."""
+        self._survey: _Survey | None = None
         self._settings = settings
         self._offer = offer
         self._own_hosts = own_hosts
@@ -229,28 +244,38 @@ class Issuer:
         credentials = " ".join(str(it.added_at) for it in records if it)
         return Applicant(self._name, digest.hexdigest()[:32], self._started_at, credentials)
 
-    def _sources_in(self, config: ClusterConfig) -> dict[str, _Source]:
-        """Return the domains and own names that this gateway can certify."""
-        if config is not self._sources[0]:
-            chosen = dict.fromkeys(self._own_hosts, "")
-            chosen |= {host: it.certificate for host, it in config.domains_by_name.items()}
-            self._sources = config, {
-                host: _Source(source_of(host, it, self._offer), bool(it)) for host, it in chosen.items()
-                if host != CONSOLE_DOMAIN and it != OFF and not obstacle(config, host, it, self._offer)
-            }  # fmt: skip
-        return self._sources[1]
+    def _surveyed(self, config: ClusterConfig, now: float) -> _Survey:
+        """Examine the domains and own names, unless nothing has happened that could change the result."""
+        inputs, last = (config.domains, config.certificates, config.dns_providers), self._survey
+        if last and all(map(is_, inputs, last.inputs)) and last.made_at <= now < last.until:
+            return last
+        chosen = dict.fromkeys(self._own_hosts, "")
+        chosen |= {host: it.certificate for host, it in config.domains_by_name.items()}
+        sources = {
+            host: _Source(source_of(host, it, self._offer), bool(it)) for host, it in chosen.items()
+            if host != CONSOLE_DOMAIN and it != OFF and not obstacle(config, host, it, self._offer)
+        }  # fmt: skip
+        usable = usable_certificates(config, self._identity.public.decode())
+        needy = {
+            host: it for host, it in sources.items()
+            if needs_order(host, certificate_for(usable, host), now, *it)
+        }  # fmt: skip
+        times = (at for it in usable.values() for at in (it.renew_at, it.overdue_at, it.not_after))
+        until = min((at for at in times if at > now), default=inf)
+        self._survey = _Survey(inputs, now, until, usable, sources, needy)
+        return self._survey
 
     def _due(self, config: ClusterConfig) -> dict[str, tuple[str, HostCertificate | None]]:
         """Return the names that need an order and have none running here, with source and certificate."""
-        usable, now = usable_certificates(config, self._identity.public.decode()), time.time()
-        budget, sources, due = self._previews.budget, self._sources_in(config), {}
+        survey = self._surveyed(config, now := time.time())
+        budget, usable, sources, due = self._previews.budget, survey.usable, survey.sources, {}
         # A preview that has a certificate of its own keeps a valid one, as it may hide the wildcard.
         previews = {
             it: sources.get(wildcard_for(it), _Source(ACME)) for it in budget.hosts
             if (it in usable or wildcard_for(it) not in sources) and self._is_preview(it)
             and budget.attempting(it, now, is_renewal=it in usable)
         }  # fmt: skip
-        for host, source in (previews | sources).items():
+        for host, source in (previews | survey.needy).items():
             current = certificate_for(usable, host)
             if host not in self._running and needs_order(host, current, now, *source):
                 due[host] = source.kind, current

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec import Struct
 
-from dws.access.visibility import hosts_by_prefix, is_published, visibility
+from dws.access.visibility import is_published, visibility
 from dws.doctor.rules.backup_health import BackupHealth
 from dws.errors import DwsError
 from dws.protocol.limits import LOCATE_MAX_NAMES
@@ -48,8 +48,8 @@ async def query_bucket_sizes(
     The list is empty if the balancer reports no sizes, as while it waits for a newer catalog. Its status must
     still be shown then.
     """
-    published = {top_folder(prefix) for prefix in hosts_by_prefix(config) if is_published(config, prefix)}
-    names = [it for it in config.buckets if it in published or visibility(config, f"/{it}/").is_open]
+    published = {top_folder(it.prefix) for it in config.domains.values() if is_published(config, it.prefix)}
+    names = sorted(it for it in config.buckets if it in published or visibility(config, f"/{it}/").is_open)
     sizes = []
     for start in range(0, len(names), LOCATE_MAX_NAMES):
         some = names[start : start + LOCATE_MAX_NAMES]

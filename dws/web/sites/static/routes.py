@@ -18,9 +18,8 @@ from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles, names_above, states_above
 from dws.access.password_settings import Protection, passwords_for
-from dws.access.policy import deployable_sites
 from dws.access.site_rules import NO_RULES, Rules
-from dws.access.visibility import hosts_by_prefix, visibility
+from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage, Lookup
 from dws.deploy.hashed_assets import is_hashed_asset, overrides_lifetime
@@ -259,9 +258,9 @@ def _released_site(name: str, route: Route) -> str:
 
 def domain_site(name: str, config: ClusterConfig) -> str:
     """Return the longest prefix above a page that has a domain. It is no deeper than a released site."""
-    if prefixes := hosts_by_prefix(config):
+    if top_folder(name) in config.domains_by_folder or "" in config.domains_by_folder:
         for state in states_above(name):
-            if (prefix := f"{site_of(state)}/") in prefixes:
+            if config.host_serving(prefix := f"{site_of(state)}/"):
                 return prefix
     return ""
 
@@ -269,13 +268,13 @@ def domain_site(name: str, config: ClusterConfig) -> str:
 def configured_site(name: str, config: ClusterConfig) -> str:
     """Return the site of a page without a lookup: a prefix with a domain, or else with a deploy grant."""
     above = (f"{site_of(state)}/" for state in states_above(name))
-    return domain_site(name, config) or next(filter(deployable_sites(config).__contains__, above), "")
+    return domain_site(name, config) or next(filter(config.deployable_sites.__contains__, above), "")
 
 
 def visitor_url(name: str, config: ClusterConfig) -> str:
     """Return a file's address on its site's domain, such as `shop.example/a.html`, or "" without a domain."""
     site = domain_site(name, config)
-    return f"{unicode_host(hosts_by_prefix(config)[site])}/{name.removeprefix(site)}" if site else ""
+    return f"{unicode_host(config.host_serving(site))}/{name.removeprefix(site)}" if site else ""
 
 
 class VariantSelector:
