@@ -83,7 +83,7 @@ def _numbered(proxy: Proxy, names: Counter[str]) -> Proxy:
 
 def proxies_of(config: ClusterConfig, domain: Domain) -> list[Proxy]:
     """Return all proxies of a domain, in the order in which they are tried."""
-    if not (domain.rules or domain.host in config.proxies):
+    if not (domain.host in config.proxies or (domain.rules and any(it.proxy for it in domain.rules))):
         return []
     return [it for it in actions_of(config, domain) if isinstance(it, Proxy)]
 
@@ -103,7 +103,8 @@ def logins_of(domain: Domain) -> list[Proxy]:
 
 def all_relayed(config: ClusterConfig) -> list[Proxy]:
     """Return everything for which gateways connect to upstreams: the proxies, and the login services."""
-    return all_proxies(config) + [it for domain in config.domains.values() for it in logins_of(domain)]
+    hosts = {it.host for it in config.domains.values() for rule in it.rules if rule.forward_auth}
+    return all_proxies(config) + [it for host in sorted(hosts) for it in logins_of(config.domains[host])]
 
 
 def with_rule_headers(config: ClusterConfig, proxy: Proxy) -> Proxy:

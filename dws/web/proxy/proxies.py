@@ -228,7 +228,9 @@ class Proxies:
         self.configure(self._config)
 
     def configure(self, config: ClusterConfig) -> None:
-        self._config = config
+        earlier, self._config = self._config, config
+        if config is not earlier and config.proxies is earlier.proxies:
+            return  # The change concerns no proxy and no login service.
         self._records.clear()
         self._records |= {it.key: self._unsealed(it) for it in all_relayed(config)}
         self._with_placeholders = {
