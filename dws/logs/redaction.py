@@ -83,8 +83,7 @@ def request_entry(
         key=entry_text(key, _NAME_MAX_CHARS),
         reason=entry_text(reason),
         is_for_files=not is_for_app,
-        # An admin chose the name, and its `#2` is no fragment that could hold a secret.
-        proxy=proxy if len(proxy) <= _TEXT_MAX_CHARS and proxy.isprintable() else entry_text(proxy),
+        proxy=_proxy_text(proxy),
     )
 
 
@@ -94,6 +93,17 @@ def without_app_path(entry: RequestEntry) -> RequestEntry:
         return entry
     # A reason may quote the path, and so may the name of a proxy.
     return replace(entry, path=f"/{_REDACTED}", reason=entry.reason and _ONLY_FOR_ADMINS, proxy="")
+
+
+def _proxy_text(name: str) -> str:
+    """Return a proxy's name with its number, which `entry_text` would take for a secret fragment."""
+    address, _, number = name.rpartition("#")
+    is_numbered = address and number.isdecimal()
+    return (
+        f"{entry_text(address, _NAME_MAX_CHARS)}#{number}"
+        if is_numbered
+        else entry_text(name, _NAME_MAX_CHARS)
+    )
 
 
 def _domain_in(header: str) -> str:

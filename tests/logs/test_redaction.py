@@ -49,4 +49,4 @@ def test_every_field_is_printable_and_bounded() -> None:
     entry = entry_of(**dict.fromkeys(TEXTS, "a\x1b[2J\n\u202e\udc80" * 9_000))
     texts = [it for it in astuple(entry) if isinstance(it, str)]
     assert all(it.isprintable() and it.endswith("...") for it in texts)
-    assert sum(map(len, texts)) < 1_700
+    assert sum(map(len, texts)) < 1_800
