@@ -28,6 +28,7 @@ from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.publication import FILES_MAX, StoredFile, secret_hazards_among
 from dws.tenancy.config import ClusterConfig, is_in_site
+from dws.tenancy.records import Domain
 
 #: The errors of a version that is damaged, or too large to compare.
 UNREADABLE: Final = (IntegrityError, NotFound, OverBound, Unavailable)
@@ -130,7 +131,7 @@ class SiteVersions:
     async def domains_of_inner_pages(self) -> list[str]:
         """Return the domains that serve ordinary pages from a folder inside this site."""
         folder, hosts = f"{self.site}/", list[str]()
-        domains = (await self.config()).domains.values()
+        domains = (await self.config()).in_use(Domain)
         inner = (it for it in domains if it.prefix.startswith(folder) and it.prefix != folder)
         for domain in islice(inner, _INNER_DOMAINS_MAX):
             states = [it for it in states_above(domain.prefix) if len(it) > len(state_name(self.site))]

@@ -18,6 +18,7 @@ from dws.host.directory import HostDirectory, directory_of_keys
 from dws.host.overview.listing import HostListing, listing_of
 from dws.protocol.messages import ClusterStatus
 from dws.sdk.client import Client, connect
+from dws.sdk.transport.dispatcher import ConfigCache
 
 _TIMEOUT_S: Final = 180.0
 _REQUEST_TIMEOUT_S: Final = 5.0
@@ -33,6 +34,7 @@ class _Connection:
         self.key: ClientKey | None = None
         self.host_of_keys: HostDirectory | None = None
         self._clients = WeakSet[Client]()
+        self._config_cache = ConfigCache()
         self._lock = threading.Lock()
         self._is_closed = False
 
@@ -43,6 +45,7 @@ class _Connection:
     def client(self, *, timeout_s: float = _REQUEST_TIMEOUT_S, on_silence: None = None) -> Client:
         client = connect(self.balancer, key=self.key, timeout_s=timeout_s, on_silence=on_silence)
         client.internal.runner.directory.is_visitor = False
+        client.internal.runner.config_cache = self._config_cache
         with self._lock:
             if self._is_closed:
                 client.close()

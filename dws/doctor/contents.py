@@ -15,8 +15,7 @@ from dws.protocol.messages import DEAD, JOINING, ClusterStatus, List
 from dws.protocol.names import site_of
 from dws.protocol.releases import is_state, read_state, state_name
 from dws.sdk.calls import ClientCalls
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import DOMAINS
+from dws.tenancy.records import Domain
 from dws.tenancy.space import space_document
 from dws.tenancy.validation import unicode_host
 
@@ -69,7 +68,7 @@ def _upload_obstacle(status: ClusterStatus) -> str:
 async def read_sites(client: ClientCalls) -> Sites:
     """Return the sites. A domain that has only proxies is none. Raises DwsError."""
     sites, names = Sites(), dict[str, str]()
-    for domain in ClusterConfig(await client.internal.records(DOMAINS)).domains.values():
+    for domain in (await client.internal.config()).in_use(Domain):
         if domain.prefix:
             names.setdefault(domain.prefix, unicode_host(domain.host))
     async for reply in client.internal.pager(List("/", "", LIST_MAX_ENTRIES, suffix=state_name(""))):

@@ -42,13 +42,11 @@ from dws.doctor.tenancy_survey import (
 from dws.errors import DwsError
 from dws.host.logs.reader import read_logs
 from dws.host.overview.listing import listing_of
-from dws.host.overview.observe import routing_config
 from dws.logs.reading import LogRequest
 from dws.protocol.messages import DEAD, ClusterStatus, ServerStatus
 from dws.protocol.urls import LIVE
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client
-from dws.tenancy.records import PROXIES
 
 _log = logging.getLogger("dws.doctor")
 
@@ -294,9 +292,9 @@ def survey_refusals(session: Connection, status: ClusterStatus) -> Iterable[Find
 
 
 def survey_proxies(client: Client, status: ClusterStatus) -> Iterator[Finding]:
-    """Check the proxies. This reads few records, so that it can be a part of every run."""
-    if any(it.proxies for it in status.front_ends) or (status.pages and any(client.list(PROXIES))):
-        yield from proxy_findings(routing_config(client), status)
+    """Check the proxies."""
+    if status.pages:
+        yield from proxy_findings(client.internal.config(), status)
 
 
 def survey_alerts(client: Client, status: ClusterStatus) -> list[Finding]:

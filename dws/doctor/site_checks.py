@@ -12,7 +12,7 @@ from dws.deploy.rule_files import check_text
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import Sites, rule_file_findings
 from dws.errors import DwsError, NotFound
-from dws.protocol.names import CONFIG_PREFIX, FILES
+from dws.protocol.names import FILES
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.tenancy.config import ClusterConfig, is_in_site
@@ -43,7 +43,7 @@ def local_sites(setting: Mapping[str, str]) -> Sites:
 
 def cluster_sites(client: "Client", setting: Mapping[str, str]) -> Sites:
     """Return the local sites together with the cluster's domains and buckets."""
-    return sites_of(ClusterConfig(client.list(CONFIG_PREFIX)), setting)
+    return sites_of(client.internal.config(), setting)
 
 
 def sites_of(config: ClusterConfig, setting: Mapping[str, str]) -> Sites:

@@ -36,7 +36,7 @@ from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.records import ROOT
+from dws.tenancy.records import ROOT, AccessKey, Domain
 
 #: Time limit for checking the domains, each of which costs a request or two.
 _DOMAINS_MAX_S: Final = 5.0
@@ -61,10 +61,8 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         else:
             yield from rules.root_findings(config.buckets.get(ROOT, DEFAULTS))
         yield from rules.ignored_acl_findings(config, client.list(IGNORED_ACLS), time.time())
-        yield from rules.expiring_key_findings(config.keys.values(), time.time())
-        yield from rules.foreign_key_findings(
-            config.keys.values(), key.server.decode() if key else "", time.time()
-        )
+        yield from rules.expiring_key_findings(keys := config.in_use(AccessKey), time.time())
+        yield from rules.foreign_key_findings(keys, key.server.decode() if key else "", time.time())
         is_filled = is_filled_by_history(status)
         if is_filled or any(bucket.quota_bytes for bucket in config.buckets.values()):
             infos = client.buckets()
@@ -81,7 +79,7 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
 
 
 def _sandboxed_sites(client: Client, config: ClusterConfig) -> Iterator[Finding]:
-    names = (f"/{bucket}/index.html" for bucket in config.buckets)
+    names = (f"/{bucket}/index.html" for bucket in sorted(config.buckets))
     for page in client.stat([name for name in names if may_be_meant_as_site(config, name)]):
         if page and is_scriptable_guess(page.record):
             yield scripts_blocked(top_folder(page.record.name))
@@ -89,7 +87,7 @@ def _sandboxed_sites(client: Client, config: ClusterConfig) -> Iterator[Finding]
 
 def _empty_domains(client: Client, status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
     deadline = time.monotonic() + _DOMAINS_MAX_S
-    for domain in config.domains.values():
+    for domain in config.in_use(Domain):
         if time.monotonic() > deadline:
             yield _unchecked(f"the check stopped at {domain.host} after {_DOMAINS_MAX_S:.0f} s")
             return
@@ -114,7 +112,8 @@ def _unchecked(reason: str) -> Finding:
 def check_reservations(client: Client, status: ClusterStatus) -> Iterator[Finding]:
     """Yield a notice for each URL prefix that is reserved for an app that the balancer does not list."""
     if reservations := list(client.list(RESERVATIONS_PREFIX)):
-        yield from rules.reservation_findings(status, reservations, {it.prefix for it in client.domains()})
+        prefixes = {it.prefix for it in client.internal.config().domains.values()}
+        yield from rules.reservation_findings(status, reservations, prefixes)
 
 
 def hidden_pages(client: Client, status: ClusterStatus, sites: Mapping[str, str]) -> dict[str, str]:
@@ -124,7 +123,8 @@ def hidden_pages(client: Client, status: ClusterStatus, sites: Mapping[str, str]
     """
     prefixes = sorted({app.prefix for app in status.apps if app.state != DEAD} - {ROOT})[:_PREFIXES_MAX]
     pages = {prefix: page.name for prefix in prefixes for page in client.listing(prefix, limit=1).records}
-    roots = [*(f"{it}/" for it in sites.values()), *(it.prefix for it in client.domains())] if pages else []
+    domains = client.internal.config().in_use(Domain) if pages else []
+    roots = [*(f"{it}/" for it in sites.values()), *(it.prefix for it in domains)]
     return {
         prefix: page
         for prefix, page in pages.items()
@@ -139,7 +139,7 @@ def check_app_buckets(client: Client, status: ClusterStatus, config: ClusterConf
     writers = rules.writable_folders(config, time.time())
     # Beside `dws serve proxy`, a domain serves no private file.
     roots = prefixes - {ROOT, *(it.prefix for it in status.apps if is_upstream(it.app))}
-    domains = (it for it in config.domains.values() if it.prefix in roots)
+    domains = (it for it in config.in_use(Domain) if it.prefix in roots)
     for domain in islice((it for it in domains if not visibility(config, it.prefix).is_open), _PREFIXES_MAX):
         files = rules.published_files(config, domain, prefixes, _sample(client, domain.prefix, writers))
         yield from rules.app_bucket_findings(domain, _unguarded(client, files), writers)

@@ -21,7 +21,7 @@ from dws.protocol.messages import Record
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import Candidate, covers
-from dws.tenancy.records import ENABLED, Bucket, LifecycleRule
+from dws.tenancy.records import ENABLED, Bucket, Domain, LifecycleRule
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.json_documents import parse_object
 from dws.web.s3.wire.metadata import BUCKET_TAGS_MAX, parse_tagging
@@ -353,7 +353,7 @@ def exposure(config: ClusterConfig, bucket: Bucket, wanted: Bucket, *, has_keys:
     is_inherited = stored_visibility(config.buckets | {name: bucket}, f"/{name}/") is Visibility.INHERITED
     if is_wider(bucket, wanted) or (is_inherited and not wanted.public):
         return f"/{name}/ is more public in dws than at the source; run `dws bucket set {name} --private`"
-    for domain in config.domains.values():
+    for domain in config.in_use(Domain):
         if domain.prefix.startswith(f"/{name}/"):
             keys = domain.prefix.removeprefix(f"/{name}/")
         elif domain.prefix == "/" and bucket.public is None:

@@ -23,7 +23,6 @@ from dws.errors import (
 from dws.hazards import ALLOW_LOSSES, Hazard, Unsafe
 from dws.protocol.limits import KIB
 from dws.protocol.messages import ABSENT, ANY, HttpsOffer
-from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy import records, validation
@@ -76,7 +75,7 @@ class CertificateCalls(ClientCalls):
     ) -> tuple[ClusterConfig, list[CertificateInfo]]:
         # Orders come first, so that one that ends meanwhile does not appear to have left no certificate.
         orders = orders_of(await self.internal.records(ORDERS))
-        config = ClusterConfig(await self.internal.records(CONFIG_PREFIX))
+        config = await self.internal.config()
         public_key = await self.internal.cluster_public_key() or b""
         return config, certificate_infos(config, orders, public_key.decode(), time.time(), offer=offer)
 

@@ -127,11 +127,11 @@ class Internals:
         located = await self.call(Locate([], runner.directory.table))
         with runner.lock:
             runner.directory.learn(located)
-        config = runner.last_config or ClusterConfig()
+        config = runner.config_cache.config or ClusterConfig()
         if config.checksum != located.config:
             config = await read_config(self.call, config)
         # Concurrent callers may store an older one. That is harmless, because each call checks the checksum.
-        runner.last_config = config = config.with_private(runner.directory.private)
+        runner.config_cache.config = config = config.with_private(runner.directory.private)
         return config
 
     async def app_paths(self, site: str) -> list[str]:
@@ -157,10 +157,7 @@ class Internals:
 
     async def all_bucket_settings(self) -> "dict[str, Bucket]":
         """Return the stored settings of every bucket and of `/` by name."""
-        from dws.tenancy.records import BUCKETS, ROOT, Bucket
-
-        settings = {it.name: it for it in await self.settings(BUCKETS, Bucket)}
-        return settings | (await self.bucket_settings(ROOT))[0]
+        return dict(sorted((await self.config()).buckets.items()))
 
     async def is_folder(self, name: str) -> bool:
         """Return whether a top-level folder has pages, or was created through S3."""

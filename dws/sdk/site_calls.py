@@ -31,7 +31,7 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.proxy_health import ProxyInfo, proxy_infos
-from dws.tenancy.records import BUCKETS
+from dws.tenancy.records import Domain
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.redirects import redirects_of
 
@@ -100,7 +100,7 @@ class SiteCalls(ClientCalls):
         redirects: dict[str, list[str]] = {}
         for redirect in redirects_of(config):
             redirects.setdefault(redirect.serving.prefix, []).append(redirect.domain.host)
-        for domain in config.domains.values():
+        for domain in config.in_use(Domain):
             if domain.prefix.startswith(prefix):
                 hosts.setdefault(domain.prefix, []).append(domain.host)
         requests: Counter[str] = Counter()
@@ -149,7 +149,7 @@ class SiteCalls(ClientCalls):
     async def site_traffic(self, site: str) -> TrafficReport:
         """Return the requests for a site and the bytes sent, by day and in intervals of five minutes."""
         warnings: list[str] = []
-        prefix, config = f"{checked_site(site)}/", ClusterConfig(await self.internal.records(BUCKETS))
+        prefix, config = f"{checked_site(site)}/", await self.internal.config()
         rows = (await self._traffic(config, prefix, warnings)).rows
         now = time.time()
         return TrafficReport(

@@ -195,7 +195,7 @@ class ClusterConfig:
             if stored is _NO_PAGE:
                 del self.pages[page]
         if NoneType in types:
-            self.withheld = {prefix: page for page, it in self.pages.items() for prefix in it.required}
+            self.withheld = dict(sorted((at, page) for page, it in self.pages.items() for at in it.required))
         settings = [it.setting for it in both]
         reused = self._index_buckets([it.name for it in settings if isinstance(it, Bucket)])
         self._index_keys({it.id for it in settings if isinstance(it, AccessKey)})

@@ -13,7 +13,7 @@ from dws.protocol.messages import ABSENT, PageStat, Record
 from dws.protocol.names import check_path
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
-from dws.tenancy.records import ROOT
+from dws.tenancy.records import ROOT, Domain
 
 
 class Option(StrEnum):
@@ -78,7 +78,7 @@ def check_names(move: Move) -> None:
 
 def check_config(move: Move, config: ClusterConfig) -> None:
     """Refuse a move that would leave a domain without its folder, or hand files to another bucket's keys."""
-    for domain in config.domains.values():
+    for domain in config.in_use(Domain):
         if move.includes(domain.prefix):
             raise Refused(f"the domain {domain.host} serves {domain.prefix}, so that folder cannot be moved")
     folders = {folder_of(move.source), folder_of(move.target)}

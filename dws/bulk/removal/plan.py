@@ -162,7 +162,7 @@ def plan_removal(
     check_no_apps(prefix, obstacles.running_app, ())
     if target.is_bucket:
         # The plan removes the domains by itself.
-        others = (it for it in config.records.values() if type(it) is not Domain)
+        others = (it for _, it in sorted(config.records.items()) if type(it) is not Domain)
         check_bucket_unused(target.bucket, others, config.withheld)
     domains, redirects = hosts_in(prefix, config)
     keys, shared_keys = _keys_of(prefix, config) if target.revokes_keys else ([], [])

@@ -28,7 +28,7 @@ from dws.hazards import Unsafe, exposure
 from dws.primitives.plurals import names_text
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
-from dws.protocol.names import CONFIG_PREFIX, FILES, is_below, site_of
+from dws.protocol.names import FILES, is_below, site_of
 from dws.protocol.releases import (
     GRACE_COMPARED_MAX,
     File,
@@ -207,7 +207,7 @@ async def check_unpublished(
         planned: The versions that pages get in the same change. 0 stands for a removal.
         domains_since: Only domains that were added after this Unix time count.
     """
-    config = ClusterConfig(await client.internal.records(CONFIG_PREFIX))
+    config = (await client.internal.config()).with_private(())
     hosts = [it for it in published_at(config, site) if config.domains[it].created_at >= domains_since]
     if not hosts:
         return
@@ -252,7 +252,7 @@ async def opened_paths(
         return []  # Going back is how a removed or damaged site is repaired.
     if not before:
         return []
-    config = ClusterConfig(await client.internal.records(CONFIG_PREFIX))
+    config = (await client.internal.config()).with_private(())
     names: Iterable[str]
     if manifest:
         names, after = await _release_files(site, manifest, read_earlier or read)

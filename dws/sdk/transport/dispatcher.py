@@ -81,6 +81,12 @@ class Task(Awaitable[None], Protocol):
     def cancel(self) -> object: ...
 
 
+class ConfigCache:
+    """A configuration that was read, so that the next read fetches only changes. Clients may share it."""
+
+    config: "ClusterConfig | None" = None
+
+
 class Dispatcher(ABC):
     """The base class of the I/O drivers (blocking and asyncio) that run a client's reads and writes."""
 
@@ -94,8 +100,7 @@ class Dispatcher(ABC):
         self.balancers = balancers
         self.directory = directory
         self.closed = False
-        self.last_config: ClusterConfig | None = None
-        """A configuration that was read on these connections, so that the next read fetches only changes."""
+        self.config_cache = ConfigCache()
         self.on_balancer_request: Callable[[object], None] | None = None
         self.on_protection: Callable[[], None] | None = None
         self.on_warning: Callable[[str], None] = logging.getLogger("dws.client").warning

@@ -76,9 +76,7 @@ async def remove_password(call: Call, query: _User) -> Document:
 
 def _fact(caller: Caller, prefix: str, *added: SitePassword) -> Fact:
     """Return the fact that the passwords of a stored prefix are unchanged."""
-    stored = (
-        it for it in caller.config.records.values() if isinstance(it, SitePassword) and it.prefix == prefix
-    )
+    stored = (it for it in caller.config.pages_of(SitePassword).values() if it.prefix == prefix)
     return settings_fact(
         caller.config, f"the passwords for {shown_prefix(prefix)}", map(page_of, (*stored, *added))
     )
