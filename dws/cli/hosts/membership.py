@@ -28,7 +28,7 @@ from dws.host.link.client import fetch_reports
 from dws.host.moving import address_book
 from dws.host.overview.health import moving_remedy, stranded_proxies, survival
 from dws.host.overview.listing import HostEntry, HostListing, listing_of
-from dws.host.overview.observe import observe, routing_config
+from dws.host.overview.observe import observe
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.addresses import is_loopback, split_list
@@ -224,7 +224,7 @@ def _begin(store: RosterStore, name: str, force: bool, fewer_copies: bool) -> No
         return leaving
 
     before = store.read()
-    stranded = stranded_proxies(all_relayed(routing_config(store.client)), before, _named(before, name))
+    stranded = stranded_proxies(all_relayed(store.client.internal.config()), before, _named(before, name))
     remedy = moving_remedy(before, _named(before, name))
     after = store.change(edit)
     if is_silent:

@@ -109,7 +109,8 @@ def withheld_findings(config: ClusterConfig) -> Iterator[Finding]:
 
 def keyless_findings(config: ClusterConfig) -> Iterator[Finding]:
     """Yield a finding for the private buckets of a cluster that has no keys."""
-    if names := [it for it in config.buckets if not stored_visibility(config.buckets, f"/{it}/").is_open]:
+    buckets = config.buckets
+    if names := [it for it in sorted(buckets) if not stored_visibility(buckets, f"/{it}/").is_open]:
         text = (
             f"has no keys, so anyone who reaches the balancer can read its private buckets: {_listed(names)}"
         )
@@ -137,7 +138,7 @@ def quota_findings(
                 name, SpaceUse(size_bytes - kept_bytes, kept_bytes, None, 0, name, keeps_versions)
             )
             yield notice("bucket-full", name, f"{text}; it has {breakdown_text(use)}", quota_remedy(use))
-    for name, bucket in config.buckets.items():
+    for name, bucket in sorted(config.buckets.items()):
         if bucket.quota_bytes == LIFTED_QUOTA_BYTES:
             text = "the bucket's quota is not in force, because a restore has not finished"
             yield notice("quota-lifted", name, text, "wait for `dws restore`, or run it again")
@@ -169,7 +170,7 @@ def foreign_key_findings(keys: Iterable[AccessKey], public_key: str, now: float)
 def reserved_domain_findings(status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
     """Yield a finding for each domain whose name a gateway has reserved."""
     reserved = [*{host for it in status.front_ends if not it.is_down for host in it.reserved_hosts}]
-    for host in config.domains:
+    for host in sorted(config.domains):
         if is_reserved_host(host, reserved):
             text = "the domain is not served, because a gateway uses its name for deploys, S3 or the console"
             remedy = f"change the gateway's --hostname, or run: dws domain rm {shlex.quote(host)}"
@@ -241,7 +242,7 @@ def refused_key_findings(entries: Iterable[Entry], now: float) -> Iterator[Findi
 
 def writable_folders(config: ClusterConfig, now: float) -> dict[str, str]:
     """Return each prefix in which a key other than an admin's can store files, with that key's name."""
-    keys = (it for it in config.keys.values() if not (it.admin or it.why_invalid(now)))
+    keys = (it for _, it in sorted(config.keys.items()) if not (it.admin or it.why_invalid(now)))
     return {prefix: key.name for key in keys for prefix in (*key.write, *key.objects)}
 
 

@@ -9,17 +9,8 @@ from dws.host.overview.snapshot import Snapshot
 from dws.host.roster import Roster
 from dws.host.roster_store import RosterStore
 from dws.routing.proxies import all_relayed
-from dws.sdk.client import Client
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import DOMAINS, PROXIES
-from dws.tenancy.records.domains import RULE_PARTS
 
 _AGENT_TIMEOUT_S: Final = 3.0
-
-
-def routing_config(client: Client) -> ClusterConfig:
-    """Return the part of the configuration that has the domains and the proxies."""
-    return ClusterConfig(it for kind in (DOMAINS, RULE_PARTS, PROXIES) for it in client.list(kind))
 
 
 def observe_agents(roster: Roster, keys: ClusterKeys) -> Snapshot:
@@ -35,7 +26,7 @@ def observe(store: RosterStore, saved: Roster | None = None) -> Snapshot:
         status = store.client.status()
         roster = store.read()
         if len(roster.hosts) > 1:
-            proxies = all_relayed(routing_config(store.client))
+            proxies = all_relayed(store.client.internal.config())
     except DwsError as error:
         if saved is None:
             raise
