@@ -115,7 +115,7 @@ class NetlifyToml:
                 self.warnings.append(f"{where} is ignored: {error}")
             return
         if str(rule.get("to")).startswith("/.netlify/"):
-            self.warnings.append(f"{where}: Netlify's functions do not run; use `dws serve proxy` instead")
+            self.warnings.append(f"{where}: Netlify's functions do not run; use `dws proxy add` instead")
         self._name_other_fields(where, rule, _REDIRECT_FIELDS)
 
     def _add_headers(self, where: str, rule: _Table) -> None:
@@ -296,7 +296,7 @@ def _redirect_line(rule: _Table) -> str:
     if "to" in rule:
         words.append(_location(rule, "to"))
         if status.startswith("200") and not words[-1].startswith("/"):
-            raise ValueError("a rule cannot proxy to another host; an operator can run `dws serve proxy`")
+            raise ValueError("a rule cannot proxy to another host; an operator can run `dws proxy add`")
     line = " ".join([*words, f"{status[:3]}!" if force else status])
     _check(redirects=line)
     return line

@@ -2,7 +2,7 @@
 
 Gateways and web servers (the "HTTP processes") forward requests to app workers; see dws/web/sites/apps/.
 Start reading at node.py, the worker's socket loop. exchange.py connects that loop to the app's threads
-(wsgi.py, asgi.py), and master.py supervises the worker processes. relaying.py is for `dws serve proxy`.
+(wsgi.py, asgi.py), and master.py supervises the worker processes.
 """
 
 from dws.apps.cluster import client

@@ -49,8 +49,8 @@ class AppExchange:
 
     __slots__ = (
         "_body", "_body_bytes", "_body_ended", "_body_room_bytes", "_changed", "_lock", "_parts",
-        "_parts_bytes", "_wake", "broken", "ended", "headers", "is_draining", "is_gone", "is_refused",
-        "moved_at", "request", "room_bytes", "status",
+        "_parts_bytes", "_wake", "broken", "ended", "headers", "is_draining", "is_gone", "moved_at",
+        "request", "room_bytes", "status",
     )  # fmt: skip
 
     def __init__(
@@ -74,7 +74,7 @@ class AppExchange:
         """The monotonic time at which request or response data was last transferred, or 0 if never."""
         self._changed = changed
         self._lock = threading.Lock()
-        self.is_gone = self.is_refused = False
+        self.is_gone = False
         self._wake: Callable[[], None] | None = None
         self._body: deque[bytes] = deque([body] if body else ())
         self._body_bytes = len(body)
@@ -130,11 +130,6 @@ class AppExchange:
         """Abort a response that has started, so that the client does not mistake it for a complete one."""
         self.broken = reason
         self._changed(self)
-
-    def refuse(self) -> None:
-        """Give back a request that has had no effect, so that another process can serve it."""
-        self.is_refused = True
-        self.end()
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
         """Send the status, headers and whole body in one call, which is faster than streaming them."""

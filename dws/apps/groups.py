@@ -38,20 +38,14 @@ class GroupEditor:
 
         return self._change(added, "add", names)
 
-    def join(self, name: str, hash_by: str, trouble: str) -> AppGroups:
-        """Add the group of a starting process, unless it exists. Raises Refused.
-
-        Raises TryAgain for a new group whose process has `trouble`, so that it takes no accounts yet.
-        """
+    def join(self, name: str, hash_by: str) -> AppGroups:
+        """Add the group of a starting process, unless it exists. Raises Refused."""
 
         def joined(app: AppGroups) -> AppGroups:
             larger = self._with_groups(app, hash_by, {name})
-            if name not in app.groups:
-                # The name may be misspelled, or the group's data may be outdated.
-                if app.is_declared or name in app.removed:
-                    raise Refused(exclusion(app, name))
-                if trouble:
-                    raise TryAgain(trouble)
+            # The name may be misspelled, or the group's data may be outdated.
+            if name not in app.groups and (app.is_declared or name in app.removed):
+                raise Refused(exclusion(app, name))
             return larger
 
         return self._change(joined, "add", {name})

@@ -26,8 +26,7 @@ def run_master(node: AppNodeSettings, workers: int, reload: Path | None) -> int:
     has_changed = _changes(reload) if reload is not None else lambda: False
     ports = [node.port and node.port + number for number in range(workers)]
     # A Python app may be in the working directory.
-    is_proxy = node.upstream is not None
-    commands = [child_command("app-worker", replace(node, port=port), safe_path=is_proxy) for port in ports]
+    commands = [child_command("app-worker", replace(node, port=port), safe_path=False) for port in ports]
     slots = [WorkerSlot(command, "an app worker", _log) for command in commands]
     with supervise_slots(slots) as poll:
         while not interrupts.is_noted():

@@ -47,12 +47,11 @@ from dws.protocol.app_streams import (
     can_reconnect,
     is_event_stream,
 )
-from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S, TEXT_MAX
+from dws.protocol.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
 from dws.protocol.messages import AppRequest, encode
 from dws.runtime.endpoints import advertised, bind, endpoints_of
 from dws.runtime.memory_budget import own_budget
 from dws.tenancy.app_groups import group_of
-from dws.tenancy.upstreams import Upstream
 from dws.webserver.events import BalancerEvent, BalancerUp
 from patterns.address import Address
 from patterns.heartbeat import Beater
@@ -103,9 +102,9 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     """Settings of an app worker. `app` is `MODULE:NAME`, and `room` is the number of concurrent requests.
 
     `timeout_s` limits the wait for a response to start, and `stop_s` is the grace period at shutdown. `since`
-    is when the app was first started on this host, which may be before this process started. A proxy has an
-    `upstream`, and its `app` is that server's URL. `group` and `hash_by` are both set or both empty.
-    With `follows_host`, `bind` is the address of the host that has the key file, and can change.
+    is when the app was first started on this host, which may be before this process started. `group` and
+    `hash_by` are both set or both empty. With `follows_host`, `bind` is the address of the host that has the
+    key file, and can change.
     """
 
     app: str
@@ -121,7 +120,6 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     port: int = 0
     keys: Path | None = None
     place: str = ""
-    upstream: Upstream | None = None
     group: str = ""
     hash_by: str = ""
     follows_host: bool = False
@@ -211,8 +209,6 @@ class AppNode:
         self._host_address = host_address
         self.groups: tuple[str, ...] = ()
         """All groups of the app. A worker in a group must know them before it runs."""
-        self.trouble: Callable[[], str] = str
-        """Returns why the app cannot serve requests at the moment, or "". Other workers then get them."""
         self._refusal = ""
         self._settings = settings
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -370,11 +366,7 @@ class AppNode:
         refuse(self._service, peer, frame, reason, "app")
 
     def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
-        if self._settings.upstream is not None and not request.is_screened:
-            text = "a proxy takes only requests that a gateway has checked against the site's passwords\n"
-            proxy.ready.append(messages.AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
-            return
-        if self._ends_at is not None or self._is_full() or self.trouble() or self._is_foreign(request):
+        if self._ends_at is not None or self._is_full() or self._is_foreign(request):
             proxy.ready.append(messages.AppRefused(request.call))
             return
         if len(self._streams) >= self._streams_max and asks_for_stream(request):
@@ -509,10 +501,8 @@ class AppNode:
 
     def _forward_response(self, exchange: _AppCall) -> None:
         proxy, call = exchange.proxy, exchange.request.call
-        item: messages.AppRefused | messages.AppHead | messages.AppPart
-        if exchange.is_refused:
-            item, part, more = messages.AppRefused(call), b"", False
-        elif exchange.awaited == _HEAD and exchange.status:
+        item: messages.AppHead | messages.AppPart
+        if exchange.awaited == _HEAD and exchange.status:
             self._observe(exchange)
             part, more = exchange.next_part()
             if more:
@@ -710,7 +700,6 @@ class AppNode:
 
     def _report(self, now: float) -> None:
         self._follow_host()
-        self._hello.trouble = self.trouble()[:TEXT_MAX]
         hello = encode(self._hello)
         for number in self._links.numbers:
             self._links.call(number, hello, number, now + _HELLO_S)

@@ -53,11 +53,6 @@ _FAILED: Final = _PAGE.format(title="This app failed", text="See the app's log f
 _BAD: Final = _PAGE.format(
     title="This app sent an invalid response", text="See the app's log for details."
 ).encode()
-_NO_UPSTREAM: Final = _PAGE.format(title="Bad gateway", text="This site's backend did not respond.").encode()
-
-
-class UpstreamFailed(Exception):
-    """The server behind `dws serve proxy` gave no complete response. The message is for the operator."""
 
 
 class InvalidResponse(Exception):
@@ -273,9 +268,6 @@ class AppResponseWriter:
         if isinstance(error, InvalidResponse):
             status, page = 502, _BAD
             _log.error("%s: invalid response (%s): %s", self.where, ending, error)
-        elif isinstance(error, UpstreamFailed):
-            status, page = 502, _NO_UPSTREAM
-            _log.error("%s: %s%s", self.where, error, "" if exchange.ended else f" ({ending})")
         else:
             status, page = 500, _FAILED
             _log.error("%s: the app failed (%s)", self.where, ending, exc_info=error)

@@ -113,8 +113,7 @@ class Threads:
 class Tasks:
     """An executor for ASGI requests. The app counts as stuck while one task blocks the event loop."""
 
-    def __init__(self, loop: "Asgi", upstream_url: str = "") -> None:
-        self._upstream_url = upstream_url
+    def __init__(self, loop: "Asgi") -> None:
         self.begin = loop.begin
         self._soon = loop.soon
         self._pinged_at: float | None = None
@@ -135,4 +134,4 @@ class Tasks:
         self._pinged_at = None
 
     def where(self, exchange: AppExchange) -> str:
-        return f" from the upstream {self._upstream_url}" if self._upstream_url else ""
+        return ""

@@ -54,8 +54,8 @@ def run_worker(settings: AppNodeSettings, host_address: Callable[[], str]) -> in
     """
     set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
     collector.resume()
-    loaded = None if settings.upstream else load(settings.app)
-    room = settings.room or (THREADS if loaded and not loaded.is_asgi else TASKS)
+    loaded = load(settings.app)
+    room = settings.room or (TASKS if loaded.is_asgi else THREADS)
     settings = msgspec.structs.replace(settings, room=room)
     with closing(AppNode(settings, host_address)) as node:
         code = _run(node, loaded, settings)
@@ -66,25 +66,16 @@ def run_worker(settings: AppNodeSettings, host_address: Callable[[], str]) -> in
     return code
 
 
-def _run(node: AppNode, loaded: LoadedApp | None, settings: AppNodeSettings) -> int:
-    address, upstream = Address.parse(node.endpoint), settings.upstream
+def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:
+    address = Address.parse(node.endpoint)
     server = address.host, address.port
-    if loaded is None:
-        # Imported lazily, so that Python apps do not load the HTTP client.
-        from dws.apps.relaying import RelayLoop
-
-        assert upstream is not None
-        relay = RelayLoop(upstream, settings.timeout_s, settings.name)
-        loop: Asgi = relay
-        node.trouble = relay.trouble
-    elif loaded.is_asgi:
-        loop = Asgi(loaded.call, settings.name, server, settings.room)
-    else:
+    if not loaded.is_asgi:
         wsgi = Wsgi(loaded.call, settings.name, server, settings.room)
         return _serve(node, Threads(wsgi.handle, settings.room), settings)
+    loop = Asgi(loaded.call, settings.name, server, settings.room)
     loop.start()
     try:
-        code = _serve(node, Tasks(loop, upstream.url if upstream else ""), settings)
+        code = _serve(node, Tasks(loop), settings)
     except ConfigError:
         loop.stop()
         raise
@@ -98,7 +89,7 @@ def _serve(node: AppNode, executor: Executor, settings: AppNodeSettings) -> int:
     while settings.group and not node.groups:
         try:
             editor = GroupEditor(client(), settings.prefix)
-            node.groups = editor.join(settings.group, settings.hash_by, node.trouble()).groups
+            node.groups = editor.join(settings.group, settings.hash_by).groups
             text = "%s is in the group %s; the accounts of %s belong to %s"
             _log.info(text, settings.name, settings.group, settings.prefix, ", ".join(node.groups))
         except (Refused, BadName, BadRequest, OverBound) as error:

@@ -17,6 +17,7 @@ from dws.doctor.rules import tenancy as rules
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, scripts_blocked, site_incomplete
 from dws.doctor.rules.space import history_finding, is_filled_by_history
+from dws.doctor.served_proxies import leftover_findings, replacement, served_proxies
 from dws.errors import DwsError, TimedOut
 from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
 from dws.protocol.names import (
@@ -110,10 +111,20 @@ def _unchecked(reason: str) -> Finding:
 
 
 def check_reservations(client: Client, status: ClusterStatus) -> Iterator[Finding]:
-    """Yield a notice for each URL prefix that is reserved for an app that the balancer does not list."""
-    if reservations := list(client.list(RESERVATIONS_PREFIX)):
-        prefixes = {it.prefix for it in client.internal.config().domains.values()}
-        yield from rules.reservation_findings(status, reservations, prefixes)
+    """Yield a finding for each leftover of `dws serve proxy`, and each reserved prefix without a process."""
+    served, markers = served_proxies(status), list(client.list(RESERVATIONS_PREFIX))
+    if not (served or markers):
+        return
+    config = client.internal.config()
+    yield from leftover_findings(served, config, status)
+    known = {it.prefix for it in status.apps} | {it.prefix for it in served}
+    roots = {it.prefix for it in config.domains.values()}
+    for marker in markers:
+        if (prefix := reserved_app_prefix(marker.name)) not in known:
+            is_root, commands = prefix in roots, replacement(prefix, config, status)
+            # A proxy below the root hides the same files as the reservation.
+            if is_root or commands:
+                yield rules.reservation_finding(marker.name, is_root, commands)
 
 
 def hidden_pages(client: Client, status: ClusterStatus, sites: Mapping[str, str]) -> dict[str, str]:
@@ -137,8 +148,8 @@ def check_app_buckets(client: Client, status: ClusterStatus, config: ClusterConf
     prefixes = {reserved_app_prefix(it.name) for it in client.list(RESERVATIONS_PREFIX)}
     prefixes |= {app.prefix for app in status.apps}
     writers = rules.writable_folders(config, time.time())
-    # Beside `dws serve proxy`, a domain serves no private file.
-    roots = prefixes - {ROOT, *(it.prefix for it in status.apps if is_upstream(it.app))}
+    # A domain serves no private file while its root is only reserved.
+    roots = {it.prefix for it in status.apps if not is_upstream(it.app)} - {ROOT}
     domains = (it for it in config.in_use(Domain) if it.prefix in roots)
     for domain in islice((it for it in domains if not visibility(config, it.prefix).is_open), _PREFIXES_MAX):
         files = rules.published_files(config, domain, prefixes, _sample(client, domain.prefix, writers))

@@ -1837,7 +1837,6 @@ class AppHello(_Message, tag="app-hello"):
         draining: True if a balancer has notified the process that it will get no new requests.
         ending: True during a clean shutdown. Unlike a crash, this clears an earlier `dws node drain`.
         group: The group whose accounts the process serves. `hash_by` says where requests name theirs.
-        trouble: Why the process cannot serve requests at the moment, if it cannot.
     """
 
     peer: Id
@@ -1852,7 +1851,6 @@ class AppHello(_Message, tag="app-hello"):
     dws_version: Text = ""
     group: Text = ""
     hash_by: Text = ""
-    trouble: Text = ""
 
 
 class AppWelcome(_Message, tag="app-welcome"):
@@ -1884,7 +1882,7 @@ class Apps(_Message, tag="apps"):
 
 
 def is_upstream(app: str) -> bool:
-    """Return True if the identifier of an app is the URL of a proxy's upstream, and not `MODULE:NAME`."""
+    """Return True if the identifier of an app is a URL, as for a `dws serve proxy` of 0.8.0."""
     return "://" in app
 
 
@@ -1898,10 +1896,6 @@ class AppRef(_Message):
     room: Count
     draining: bool
     group: Text = ""
-
-    @property
-    def is_proxy(self) -> bool:
-        return is_upstream(self.app)
 
 
 class AppsAre(_Message, tag="apps-are"):
@@ -1930,13 +1924,6 @@ class AppRequest(_Message, tag="app-request"):
         hold: True if the app must acknowledge the request, and start it only when the sender confirms.
         raw_path: `root` and `path` as received, without decoding, or "" if not given.
         websocket: True for a WebSocket upgrade. After a 101 response, both bodies carry the raw connection.
-        is_screened: True if the sender has applied the site's passwords and removed any token of dws.
-            `dws serve proxy` refuses other requests.
-        target: For a proxy, the path and query as received, if the sender has authorized every way to read
-            them. Otherwise "".
-        upgrade: The value of the Upgrade header, if `websocket` is set for a proxy. It can name any protocol.
-        vouched: For a proxy, the X-Forwarded-* and X-Real-IP headers that a rule or a login service has set,
-            or with None removed. A proxy drops such names from `headers`, which a visitor can supply.
     """
 
     call: U64
@@ -1954,10 +1941,6 @@ class AppRequest(_Message, tag="app-request"):
     hold: bool = False
     raw_path: str = ""
     websocket: bool = False
-    is_screened: bool = False
-    target: str = ""
-    upgrade: str = ""
-    vouched: dict[str, str | None] = {}
 
 
 class AppGo(_Message, tag="app-go"):

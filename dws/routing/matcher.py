@@ -343,10 +343,9 @@ class _Matcher:
 
     def _find(self, question: Find) -> Asking[Files]:
         """Ask for files. Those that a domain must not publish count as missing."""
-        table, backend = self._table, self._table.root_backend
+        table = self._table
         files: Files = yield question
-        if backend and backend.may_be_proxy and not backend.proxy and files.page and not files.is_released:
-            # The application behind `dws serve proxy` may keep its data in the folder, even while it is down.
+        if table.hides_private and files.page and not files.is_released:
             if visibility(table.config, files.page, table.host) is Visibility.PUBLISHED:
                 return replace(files, page="")
         return files
@@ -503,7 +502,7 @@ class _Matcher:
         A proxy at the site's root has no prefix of its own, so only the Accept header tells the two apart.
         """
         visit, backend = self._visit, self._root_backend
-        if not (visit.is_api_call and backend and backend.may_be_proxy):
+        if not (visit.is_api_call and backend and backend.proxy):
             return False
         if self._table.backend_at(rule.path):
             return False

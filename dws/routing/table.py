@@ -35,24 +35,22 @@ class Backend(Struct, frozen=True, gc=False):
     """An app or a proxy at a prefix of page names, such as `/shop/api/`.
 
     Attributes:
-        proxy: The record from `dws proxy add`, or None for the processes of `dws serve`.
-        may_be_proxy: False for a known Python app.
+        proxy: The proxy, or None for an app.
+        has_run: True if the gateway has seen a Python app run there. Otherwise the prefix is only reserved.
         is_dormant: True if the prefix is still reserved, but its app has been down for long.
         precedes: The source of the domain's rule that would hide the proxy, and that the proxy stands before.
     """
 
     prefix: str
     proxy: Proxy | None = None
-    may_be_proxy: bool = True
+    has_run: bool = False
     is_dormant: bool = False
     precedes: str = ""
 
     @property
     def source(self) -> str:
         """The command that has put the backend there."""
-        if self.proxy:
-            return f"dws proxy add {self.proxy.name}"
-        return f"dws serve {'proxy' if self.may_be_proxy else 'app'} --at {self.prefix}"
+        return f"dws proxy add {self.proxy.name}" if self.proxy else f"dws serve app --at {self.prefix}"
 
 
 class RouteTable(Struct, frozen=True, eq=False):
@@ -69,6 +67,8 @@ class RouteTable(Struct, frozen=True, eq=False):
         rules: The rules of the domain. A preview has those of its site's domain too.
         is_uniform: True if the domain has only proxies, and its rules and passwords cover all paths alike.
         is_bare: True if the domain is an IP address or a name without a dot.
+        hides_private: True if the root is reserved for an app that has not been seen running. Its data may be
+            in the folder, so the domain serves no private stored file, even if a proxy has taken its place.
     """
 
     config: ClusterConfig
@@ -84,6 +84,7 @@ class RouteTable(Struct, frozen=True, eq=False):
     rules: RuleSet
     is_uniform: bool
     is_bare: bool
+    hides_private: bool
 
     def origin(self, is_https: bool) -> str:
         """Return the scheme and the domain that a rule can be limited to, or "" if there is no domain."""
@@ -137,6 +138,7 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
         root = domain.prefix[:-1] if has_folder else DOMAIN_SCOPES + domain.host
 
     by_prefix = {it.prefix: it for it in apps if it.prefix.startswith(f"{root}/")}
+    hides_private = (root_app := by_prefix.get(f"{root}/")) is not None and not root_app.has_run
     # All releases of a site share its proxies. A proxy takes the place of an app with the same prefix.
     owner = preview.domain if preview else domain
     for proxy in config.proxies.get(owner.host, ()) if owner else ():
@@ -160,6 +162,7 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
     return RouteTable(
         config, host if domain else "", domain, preview, root, has_folder, _is_public(config, domain, root),
         backends, root_backend, lowered, rules, is_uniform, domain is not None and not is_dns_name(host),
+        hides_private,
     )  # fmt: skip
 
 

@@ -17,9 +17,10 @@ from dws.access.visibility import is_public, opened_examples, public_prefixes, p
 from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
 from dws.hazards import ALLOW_SECRET, Hazard, exposure
 from dws.primitives.grouping import grouped
+from dws.primitives.versions import is_at_least
 from dws.protocol import releases
 from dws.protocol.limits import CHUNK_BYTES, GIB, LIST_MAX_ENTRIES
-from dws.protocol.messages import List, Record, is_upstream
+from dws.protocol.messages import List, Record
 from dws.protocol.names import FILES, folders_above, site_of
 from dws.protocol.releases import File, blob_name
 from dws.protocol.urls import is_rules_file
@@ -262,17 +263,18 @@ async def password_removal_hazards(client: ClientCalls, after: ClusterConfig, pr
 
 
 async def root_proxy_hazards(client: ClientCalls, config: ClusterConfig, domain: Domain) -> list[Hazard]:
-    """Return a hazard if a proxy would replace `dws serve proxy`, beside which private files are hidden."""
-    prefix, apps = domain.prefix, (await client.status()).apps
-    if visibility(config, prefix).is_open or any(
-        it.prefix == prefix and not is_upstream(it.app) for it in apps
-    ):
+    """Return a hazard if nodes of 0.8.0 would serve the files that a domain's reserved root hides.
+
+    They ignore the reservation once a proxy is there.
+    """
+    prefix, status = domain.prefix, await client.status()
+    versions = [it.dws_version for it in status.servers] + [it.dws_version for it in status.front_ends]
+    if visibility(config, prefix).is_open or all(is_at_least(it, (0, 9)) for it in versions):
         return []
-    has_app = any(it.prefix == prefix for it in apps) or prefix in await client.internal.app_paths("")
-    if not has_app or await _active_release(client, prefix[:-1]):
+    if prefix not in await client.internal.app_paths(""):
         return []
-    text = f"in the place of `dws serve proxy`, this proxy would publish the private files in {prefix}"
-    return [exposure(text, f"first run `dws domain rm {shlex.quote(domain.host)}`")]
+    text = f"with this proxy, the nodes of dws 0.8.0 would publish the private files in {prefix}"
+    return [exposure(text, "first upgrade all hosts")]
 
 
 async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazard]:
@@ -337,9 +339,8 @@ async def released_prefix_hazards(
 
 
 def _hides(table: RouteTable, name: str) -> bool:
-    """Return True if a domain does not serve a private stored page. A proxy record at its root hides none."""
-    is_behind_app = table.root_backend and not table.root_backend.proxy
-    return bool(is_behind_app or is_rules_file(name) or table.backend_at(name.removeprefix(table.root)))
+    """Return True if a domain does not serve a private stored page."""
+    return bool(table.hides_private or is_rules_file(name) or table.backend_at(name.removeprefix(table.root)))
 
 
 def _is_open(config: ClusterConfig, name: str, host: str = "") -> bool:

@@ -88,7 +88,7 @@ def test_passwords_are_read_from_windows_files(encoding: str, value: str) -> Non
         (MOVED + 'conditions = {Country = ["DE"]}', "('/old') is ignored: conditions are not supported"),
         (MOVED + 'sign = "secret"', "'signed' in [[redirects]] number 1"),
         (MOVED + 'force = "false"', "true or false"),
-        (redirect('from="/api/*", to="https://a.test/", status=200, force=true'), "dws serve proxy"),
+        (redirect('from="/api/*", to="https://a.test/", status=200, force=true'), "dws proxy add"),
         (redirect('from="/api/*", to="/.netlify/functions/a", status=200'), "functions do not run"),
         (HEADER + 'Set-Cookie = "secret"', "controlled by the server"),
         ('[[edge_functions]]\npath = "/geo"', "edge_functions"),

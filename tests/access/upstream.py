@@ -1,4 +1,4 @@
-"""An HTTP server to put behind `dws serve proxy`. Its response names the credentials that it received."""
+"""An HTTP server to put behind a proxy. Its response names the credentials that it received."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""`dws serve app` and `dws serve proxy`, started as a user starts them."""
+"""`dws serve app`, started as a user starts it."""
 
 import subprocess
 from pathlib import Path
@@ -12,7 +12,7 @@ HERE = Path(__file__).resolve().parent
 
 
 class ServedApp:
-    """An app from `directory`, or a proxy for a URL, that serves a prefix for the duration of the block."""
+    """An app from `directory` that serves a prefix for the duration of the block."""
 
     def __init__(
         self, cluster: Cluster, log: Path, app: str, prefix: str, *flags: str, directory: Path = HERE
@@ -21,7 +21,7 @@ class ServedApp:
         self._log = log
         self.name = flags[flags.index("--name") + 1] if "--name" in flags else ""
         self._directory = directory
-        self._command = ["serve", "proxy" if "://" in app else "app", app, "--at", prefix, *flags]
+        self._command = ["serve", "app", app, "--at", prefix, *flags]
 
     def start(self) -> Self:
         with self._log.open("w") as log:

@@ -1,11 +1,10 @@
 """Tokens, passwords and hidden pages in a real cluster with keys, where apps start and stop."""
 
-import asyncio
 import os
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import product
@@ -18,14 +17,11 @@ import pytest
 import dws
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
-from dws.protocol.messages import AppTalk, decode_app_reply
-from dws.sdk.transport.asyncio_rpc import LoopCalls
 from tests.access.test_basic_auth import basic
 from tests.access.upstream import running_upstream
-from tests.apps.exchanges import request
 from tests.apps.served import ServedApp
 from tests.support.launcher.launch import Cluster, SupervisedCluster, launch
-from tests.support.waiting import WITHIN_S, until
+from tests.support.waiting import until
 from tests.web.sites.client import ask, is_healthy, version_path
 
 pytestmark = pytest.mark.slow
@@ -77,38 +73,26 @@ def test_pages_stay_hidden_until_the_prefix_is_released(cluster: Cluster, tmp_pa
     until(lambda: ask(order).body == b"2 kg of apples", "the prefix holds ordinary pages again")
 
 
-async def status_without_screening(cluster: Cluster, app: ServedApp) -> int:
-    """Send a request without `is_screened`, as a gateway does that applies no passwords to a proxy."""
-    loop, talk = asyncio.get_running_loop(), AppTalk([request()])
-    reply = loop.create_future()
-    with closing(LoopCalls(loop, secure=Keyring(cluster.keys).secure)) as calls:
-        calls.send(app.processes[0].endpoint, talk, WITHIN_S, lambda body, _: reply.set_result(body))
-        [head] = decode_app_reply(await reply).items
-    return head.status
-
-
 def test_password_in_a_file_covers_a_proxy_and_a_python_app(cluster: Cluster, tmp_path: Path) -> None:
     (site := tmp_path / "site").mkdir()
     (site / "_headers").write_text("/*\n  Basic-Auth: ann:secret\n/api/hook\n  ! Basic-Auth\n")
     cluster.admin.create_bucket("staging", public=True)
     dws.Site(cluster.admin, "/staging").deploy(site, domains=["staging.test"])
-    flags, password = ("--name", "api"), basic("ann:secret")
-    with (
-        running_upstream() as upstream,
-        app_at(cluster, tmp_path / "app.log", "/staging/app"),
-        ServedApp(cluster, tmp_path / "proxy.log", upstream, "/staging/api", *flags) as proxy,
-    ):
-        assert asyncio.run(status_without_screening(cluster, proxy)) == 503
+    password = basic("ann:secret")
+    with running_upstream() as upstream, app_at(cluster, tmp_path / "app.log", "/staging/app"):
+        cluster.admin.add_proxy("staging.test/api", [upstream])
         fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
         for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
             visit = partial(status_at, url, **host)
-            until(lambda it=visit: it("/api/hook") == it("/app/", Authorization=password) == 200, "both")
-            for method, path in product(("GET", "PUT"), ("/api", "/api/x", "/api/hook/../x", "/app/")):
+            until(lambda it=visit: it("/app/", Authorization=password) == 200, "the app")
+            assert not host or visit("/api/hook") == 200
+            of_proxy = ("/api", "/api/x", "/api/hook/../x") if host else ()
+            for method, path in product(("GET", "PUT"), (*of_proxy, "/app/")):
                 assert visit(path, method) == 401, (url, method, path)
                 assert visit(path, method, Authorization=password) == 200, (url, method, path)
 
 
-def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster, tmp_path: Path) -> None:
+def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster) -> None:
     class Echo(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.headers['Authorization']}".encode())
@@ -121,12 +105,11 @@ def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster,
     key = cluster.admin.create_access_key("boss", admin=True).token
     secret = Keyring(cluster.keys).secrets()[0]
     stateless = issue(Grant(write=(), read=("/",), until=time.time() + 3600), secret)
-    flags = ("--name", "echo")
     with HTTPServer(("127.0.0.1", 0), Echo) as server, ExitStack() as stack:
         Thread(target=server.serve_forever).start()
         stack.callback(server.shutdown)
         url = f"http://127.0.0.1:{server.server_port}"
-        stack.enter_context(ServedApp(cluster, tmp_path / "log", url, "/customer/api", *flags))
+        cluster.admin.add_proxy("customer.test/api", [url])
         until(lambda: seen("/api", "own", Host="customer.test") == b"Bearer own", "the proxy answers")
         upstream_key = jwt.Key.load(bytes(32), "HS256")
         foreign = jwt.encode({"sub": "ann"}, upstream_key, headers={"kid": "of the upstream"})
@@ -135,7 +118,7 @@ def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster,
         for own in ("123456:a-token-of-the-upstream", f"{short}-but-another-secret"):
             assert seen("/api", own, Host="customer.test") == f"Bearer {own}".encode()
         for token in (key, short, stateless):
-            assert seen("/api", token, Host="customer.test") == seen("/customer/api", token) == b"None"
+            assert seen("/api", token, Host="customer.test") == b"None"
 
 
 def status_at(url: str, path: str, method: str = "GET", **headers: str) -> int:

@@ -5,7 +5,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from hashlib import sha256
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -24,21 +23,6 @@ VISITORS_PER_GATEWAY = 5
 PARTS = 40
 
 
-class Upstream(BaseHTTPRequestHandler):
-    """A server with the same answers as `tried:app`."""
-
-    def do_GET(self):
-        if self.path.endswith("/events"):
-            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\n" + EVENT)
-            self.rfile.read()
-        else:
-            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + PART * int(self.path.rpartition("/")[2]))
-
-    def do_PUT(self):
-        body = self.rfile.read(int(self.headers["content-length"]))
-        self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + receipt(body))
-
-
 def receipt(body):
     return f"{len(body)} {sha256(body).hexdigest()}".encode()
 
@@ -49,19 +33,12 @@ def gateways(cluster, tmp_path_factory):
         yield [cluster.gateway, secure]
 
 
-@pytest.fixture(params=["wsgi", "proxy"])
-def app(request, cluster, gateways, tmp_path):
-    with ThreadingHTTPServer(("127.0.0.1", 0), Upstream) as server, ThreadPoolExecutor(1) as pool:
-        server.socket.listen(64)
-        pool.submit(server.serve_forever, 0.05)
-        source = "tried:app" if request.param == "wsgi" else f"http://127.0.0.1:{server.server_port}"
-        flags = ["--threads", "2", "--name", f"crowd-{request.param}"]
-        try:
-            with ServedApp(cluster, tmp_path / "log", source, "/crowd", *flags) as served:
-                until(lambda: is_answering(gateways), "the gateways to find the app")
-                yield served
-        finally:
-            server.shutdown()
+@pytest.fixture
+def app(cluster, gateways, tmp_path):
+    flags = ["--threads", "2", "--name", "crowd"]
+    with ServedApp(cluster, tmp_path / "log", "tried:app", "/crowd", *flags) as served:
+        until(lambda: is_answering(gateways), "the gateways to find the app")
+        yield served
 
 
 def is_answering(gateways):

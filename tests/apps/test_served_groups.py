@@ -1,4 +1,4 @@
-"""Apps and proxies with --group and --hash-by, in a real cluster."""
+"""Apps and proxies with groups, in a real cluster."""
 
 import os
 import signal
@@ -11,6 +11,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from dws.tenancy.app_groups import owner_of
+from dws.tenancy.records import Rule
 from tests.access.tables import assert_table
 from tests.access.upstream import BACKEND, running_upstream
 from tests.apps.served import ServedApp
@@ -118,28 +119,27 @@ def test_instances_that_disagree_or_cannot_start_add_no_group(cluster):
     assert "dispatched by cookie:user" in refusal(cluster, "plain", "/blog", hash_by="")
     assert "b is not one of the groups" in refusal(cluster, "b-1", "/blog", hash_by="cookie:user")
     assert "misspelled" in refusal(cluster, "b-1", "/blog/new", "misspelled:app")
-    with ExitStack() as stack:
-        proxy = instance(cluster, "b-1", "/blog/new", f"http://127.0.0.1:{free_port()}").start()
-        stack.callback(proxy.close)
-        until(lambda: "waiting to join the group b: the upstream" in proxy.output, "the proxy to wait")
     assert [it.name for it in cluster.status().app_groups if it.prefix.startswith("/blog/")] == ["a"]
 
 
-def test_proxy_leaves_requests_to_its_group_while_its_upstream_is_down(cluster):
-    url, port = f"{cluster.gateway}/api/", free_port()
-    with ExitStack() as stack:
-        start(cluster, stack, "db-1", "/api", stack.enter_context(running_upstream()))
-        second = start(cluster, stack, "db-2", "/api", f"http://127.0.0.1:{port}")
+def test_proxy_gives_each_account_to_the_group_that_an_app_would(cluster):
+    def visits(account, method="GET"):
+        replies = (ask(f"{cluster.gateway}/api/?account={account}", method, Host="db.test") for _ in range(6))
+        return {it.body if it.status == 200 else it.status for it in replies}
 
-        def is_down(method):
-            assert answers(url, EAST, method) == {BACKEND.decode()}
-            return any("cannot connect" in it.text for it in second.processes)
-
-        assert is_down("GET")
-        for method in ("GET", "PUT"):
-            with running_upstream(port):
-                until(lambda: not is_down("GET"), "the proxy to find its upstream")
-            until(lambda method=method: is_down(method), "the proxy to lose its upstream")
+    with running_upstream() as east:
+        down = [f"{group}=127.0.0.1:{free_port()}" for group in TWO]
+        rule = Rule(path="/api/*", proxy=(f"east={east}", *down), hash_by="query:account")
+        cluster.admin.add_proxy("db.test", [east])
+        cluster.admin.set_domain("db.test", rules=[rule])
+        assert visits(EAST) == visits(EAST, "PUT") == visits("") == {BACKEND}
+        assert (visits(WEST), visits(f"{EAST}&account={WEST}")) == ({503}, {400})
+        which = run(cluster, f"app-group which db.test/api {EAST} {WEST}").stdout
+        assert which.split()[2:] == [EAST, "east", WEST, "west"]
+        assert "west" in run(cluster, f"app-group which https://db.test/api/ {EAST} --without east").stdout
+        listed = "db.test/api east query:account 1 db.test/api west query:account 0"
+        until(lambda: listed in " ".join(run(cluster, "app-group ls db.test").stdout.split()), "the health")
+        assert "db.test/api" in run(cluster, "app-group ls").stdout
 
 
 def test_only_admins_change_groups(cluster):

@@ -140,7 +140,7 @@ USAGE_ERRORS = [
     "cluster run --data d --port 0 --dashboard 192.0.2.1:8080",
     "serve balancer --data d --bind 192.0.2.1", "serve webserver --name w --data d --bind 192.0.2.1",
     "serve gateway --bind 192.0.2.1", "serve gateway --dashboard 192.0.2.1:8080", "serve s3 --bind 192.0.2.1",
-    "serve app shop:app --at /shop --bind 192.0.2.1", "serve proxy 127.0.0.1:1 --at /shop --bind 192.0.2.1",
+    "serve app shop:app --at /shop --bind 192.0.2.1",
 ])  # fmt: skip
 def test_node_without_keys_refuses_to_listen_on_the_network(run: Run, line: str) -> None:
     result = run(*line.split())

@@ -170,17 +170,6 @@ def check_console(project: Project) -> None:
     assert project.curl(CONSOLE + link["url"]) == "secret\n"
 
 
-def check_proxy(project: Project) -> None:
-    """Run a proxy that finds its cluster through DWS_DATA. Its upstream is the host's own S3 port."""
-    beside = (f"--network=container:{project.containers[0]}", "--volume=dws_data:/data:ro")
-    command = ("serve", "proxy", "http://dws:9000", "--at", "/www/api", "--strip-prefix")
-    project.engine.run(*RUN, "--detach", "--read-only", "--name=proxy", *beside, "dws", *command)
-    fetch = ("curl", "-s", f"{SITES}/www/api/media/hello.txt")
-    project.wait(lambda: project.engine.attempt(*fetch).stdout == "hello\n", "the proxy to answer")
-    assert "no effect" not in project.log("proxy")
-    project.engine.run("podman", "rm", "--force", "--time=0", "proxy")
-
-
 def check_one_host(project: Project, content: str) -> None:
     project.up()
     project.wait_until_healthy()
@@ -200,7 +189,6 @@ def check_one_host(project: Project, content: str) -> None:
     assert "alive" in project.dws("status", "--details").stdout
     # The live displays must work without the packages that the Containerfile removes.
     project.engine.run("podman", "exec", *project.containers, "python", "-c", "import rich.live, rich.table")
-    check_proxy(project)
     check_backup(project)
     project.check_data(content)
 

@@ -428,7 +428,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
             AppRequest(
                 CALL, "POST", "https", "example.org", "192.0.2.99:50000", "/shop", "/cart", "item=7",
                 [("host", "example.org"), ("content-type", "text/html")], 30, SMALL_BODY, True, True,
-                "/shop/c%61rt", is_screened=True, target="/shop/c%61rt?item=7",
+                "/shop/c%61rt",
             ),
             AppGo(CALL - 1), AppBody(CALL - 2, SMALL_BODY, False), AppNext(CALL - 3), AppLeave(CALL - 4),
         ]),

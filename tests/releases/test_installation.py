@@ -27,13 +27,14 @@ from dws.filesystem import DwsFileSystem
 from dws.protocol.limits import MIB
 from dws.runtime.processes import node_environment
 from loadgen.bench.self_signed import self_signed
+from tests.access.upstream import BACKEND, running_upstream
 from tests.cluster.conftest import close_shared_clients
 from tests.doctor.alerts.receivers import Mailbox, Webhook
 from tests.doctor.alerts.samples import PROBLEM, delivered
 from tests.support.launcher.launch import HostCluster, launch
 from tests.support.minio_server import S3Server
 from tests.support.ports import free_port
-from tests.support.waiting import WITHIN_S, until
+from tests.support.waiting import WITHIN_S
 from tests.web.certificates.gateways import secure_visit
 
 pytestmark = pytest.mark.slow
@@ -123,16 +124,9 @@ def test_optional_parts_can_be_imported(module: str) -> None:
 
 
 def test_a_proxy_forwards_to_its_upstream(served: HostCluster) -> None:
-    """The upstream is the gateway itself, which has a page at the stripped path."""
-    with served.spawn(
-        "serve", "proxy", served.gateway, "--at", "/api", "--strip-prefix", stderr=None
-    ) as proxy:
-        try:
-            until(lambda: request(served, "GET", "/api/", {})[0] == 200, "the proxy", every_s=0.2)
-            assert request(served, "GET", "/api/index.html", {}) == (200, TEXT)
-        finally:
-            proxy.terminate()
-    assert proxy.returncode == 0
+    with running_upstream() as upstream:
+        served.command("proxy", "add", "api.test", upstream)
+        assert request(served, "GET", "/", {"Host": "api.test"}) == (200, BACKEND)
 
 
 def test_alerts_are_sent_through_apprise() -> None:

@@ -87,8 +87,8 @@ ACTIONS = {
     "proxy": ({"settings": [Proxy(HOST, "/in")]}, Forward, Forward),
     "proxy at the root": ({"settings": [Proxy(HOST)]}, Forward, Forward),
     "served proxy": ({"apps": [Backend("/shop/in/")]}, Forward, Forward),
-    "app": ({"apps": [Backend("/shop/in/", may_be_proxy=False)]}, Forward, Forward),
-    "app at the root": ({"apps": [Backend("/shop/", may_be_proxy=False)]}, Forward, Forward),
+    "app": ({"apps": [Backend("/shop/in/", has_run=True)]}, Forward, Forward),
+    "app at the root": ({"apps": [Backend("/shop/", has_run=True)]}, Forward, Forward),
     "rule's redirect": ({"rules": [Rule(path="/in/*", redirect="/new")]}, Redirect, Redirect),
     "rule's response": ({"rules": [Rule(path="/in/*", respond=200)]}, Respond, Respond),
     "rule's proxy": ({"rules": [Rule(path="/in/*", proxy=("a:1/v1",))]}, Forward, Forward),
@@ -248,11 +248,13 @@ def test_redirect_spares_a_preflight_and_yields_to_a_file_for_every_method():
         ({"apps": [Backend("/shop/")]}, False, Forward),
         ({"apps": [Backend("/shop/", is_dormant=True)]}, False, Forward),
         ({"apps": [Backend("/shop/")]}, True, File),
-        ({"apps": [Backend("/shop/", may_be_proxy=False)]}, False, File),
+        ({"apps": [Backend("/shop/", has_run=True)]}, False, File),
         ({"settings": [Proxy(HOST)]}, False, File),
+        ({"settings": [Proxy(HOST)], "apps": [Backend("/shop/", is_dormant=True)]}, False, Forward),
+        ({"settings": [Proxy(HOST)], "apps": [Backend("/shop/")]}, True, File),
     ],
 )
-def test_domain_does_not_publish_the_bucket_behind_a_served_proxy(backend, is_released, kind):
+def test_domain_does_not_publish_the_bucket_at_a_root_that_is_only_reserved(backend, is_released, kind):
     shop = shop_with(backend, {"files": ["/a.pdf"], "redirects": "/b /a.pdf 200", "is_released": is_released})
     assert [type(shop.ask(it).action) for it in ("/a.pdf", "/b")] == [kind, kind]
     assert type(shop.ask("/a.pdf", "POST").action) is Forward

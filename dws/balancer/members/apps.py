@@ -138,7 +138,7 @@ class AppRegistry:
             process.left_at = None
             app = self._groups_at(hello.prefix)
             refusal = disagreement(app, hello.hash_by) or exclusion(app, hello.group)
-            process.text = (refusal or _claim(owners, hello) or hello.trouble)[:TEXT_MAX]
+            process.text = (refusal or _claim(owners, hello))[:TEXT_MAX]
 
     def _live(self) -> Iterator[_Process]:
         for peer, process in self._processes.items():
@@ -225,8 +225,7 @@ class AppRegistry:
 def _claim(owners: dict[tuple[str, str], messages.AppHello], hello: messages.AppHello) -> str:
     """Give a process its prefix, or its group there, and return "". If another app has it, return why not."""
     owner = owners.setdefault((hello.prefix, hello.group), hello)
-    # Proxies stand for replicas of one backend, each of which has its own URL.
-    if owner.app == hello.app or (messages.is_upstream(owner.app) and messages.is_upstream(hello.app)):
+    if owner.app == hello.app:
         return ""
     remedy = "drain that app, or choose another prefix"
     return f"{hello.prefix} is already served by {owner.app} ({owner.name}): {remedy}"

@@ -34,7 +34,6 @@ from dws.cli.nodes.node_settings import (
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.errors import ConfigError, DwsError
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
-from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.names import normalize_prefix
 from dws.runtime.log_format import log_to
 from dws.runtime.processes import decode_argument
@@ -43,7 +42,6 @@ from dws.supervisor.options import check_announced, check_has_keys, check_privat
 from dws.web.certificates.settings import HttpsSettings
 
 if TYPE_CHECKING:
-    from dws.apps.node import AppNodeSettings
     from dws.nodes.recording import RecordSettings
 
 _DEFAULTS_TRIES: Final = 600
@@ -71,29 +69,6 @@ def _response_timeout(text: str) -> float:
     if not (timeout_s := times.short_duration(text)):
         times.warn_once("--timeout 0 selects the default; to wait longer, give a time such as 12h")
     return timeout_s
-
-
-#: The options that `dws serve app` and `dws serve proxy` share.
-_app_options = stacked(
-    click.option(
-        "--at", metavar="PREFIX", required=True,
-        help="Serve all URLs below this prefix, such as /shop. With /, serve the URLs that have no file.",
-    ),
-    click.option(
-        "--threads", type=click.IntRange(1, 4096), metavar="N",
-        help="The number of concurrent requests per process.  [default 8; 256 for ASGI and proxies]",
-    ),
-    click.option(
-        "--timeout", type=_response_timeout, metavar="TIME",
-        help="How long the app may take to start a response.  [default 60s; 1h for proxies]",
-    ),
-    click.option(
-        "--workers", type=click.IntRange(1, 256), default=1, metavar="N",
-        help="The number of processes.  [default 1]",
-    ),
-    group_option,
-    hash_by_option,
-)  # fmt: skip
 
 
 def _node_command(role: str) -> Decorator:
@@ -273,7 +248,24 @@ def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
 """)
 @serve.command("app", cls=grouped("--at --workers --reload --balancer --keys", NODE_GROUPS))
 @click.argument("app", metavar="MODULE:NAME")
-@_app_options
+@click.option(
+    "--at", metavar="PREFIX", required=True,
+    help="Serve all URLs below this prefix, such as /shop. With /, serve the URLs that have no file.",
+)  # fmt: skip
+@click.option(
+    "--threads", type=click.IntRange(1, 4096), metavar="N",
+    help="The number of concurrent requests per process.  [default 8; 256 for ASGI]",
+)  # fmt: skip
+@click.option(
+    "--timeout", type=_response_timeout, metavar="TIME",
+    help="How long the app may take to start a response.  [default 60s]",
+)  # fmt: skip
+@click.option(
+    "--workers", type=click.IntRange(1, 256), default=1, metavar="N",
+    help="The number of processes.  [default 1]",
+)  # fmt: skip
+@group_option
+@hash_by_option
 @click.option("--reload", is_flag=True, help="Restart when a Python file in the working directory changes.")
 @_node_command("app")
 def app(
@@ -287,52 +279,35 @@ def app(
     """
     if reload and session.flags.get("serve.port"):
         raise click.UsageError("--reload cannot be used with --port, because old and new processes overlap")
+    if bool(group) != bool(hash_by):
+        raise click.UsageError("use --group and --hash-by together, as in --group east --hash-by cookie:user")
     from dws.apps.master import run_master
 
-    module = app.partition(":")[0].rpartition(".")[2]
-    values = _app_values(session, "app", pairs, at, module) | _group_values(group, hash_by)
-    node = _prepare_app(values, lifeline, threads, timeout, app=app)
+    values = _app_values(session, pairs, at, app.partition(":")[0].rpartition(".")[2])
+    _prepare_process(values["log_level"], lifeline, values["balancer"])
+    from dws.apps.node import AppNodeSettings
+
+    node = build(
+        AppNodeSettings, values, app=app, room=threads or 0, timeout_s=timeout or 60.0, since=time.time(),
+        group=group or "", hash_by=hash_by or "",
+    )  # fmt: skip
     return run_master(node, workers, Path.cwd() if reload else None)
 
 
-@serve.command(
-    cls=grouped("--at --strip-prefix --balancer --keys", NODE_GROUPS),
-    epilog="""\b
-Examples, for a domain shop.example that serves /shop:
-  dws serve proxy http://127.0.0.1:3000 --at /shop/api                   shop.example/api/x arrives as /api/x
-  dws serve proxy http://127.0.0.1:3000 --at /shop/api --strip-prefix    it arrives as /x
-""",
-)
-@click.argument("url")
-@_app_options
-@click.option("--strip-prefix", is_flag=True, help="Send only the part of the path after the prefix.")
-@_node_command("app")
-def proxy(
-    session: Session, /, url: str, at: str, threads: int | None, timeout: float | None, workers: int,
-    group: str | None, hash_by: str | None, strip_prefix: bool, lifeline: int | None, pairs: tuple[str, ...],
-) -> int:  # fmt: skip
-    """Serve an HTTP backend in any language as a part of a site.
-
-    The proxy is an app that forwards the requests and WebSockets below its prefix to the server at URL. Its
-    default name is proxy-HOST-PID. On a domain, `dws proxy add` does the same without a process of its own.
-    """
-    from dws.apps.master import run_master
-    from dws.tenancy.upstreams import parse_upstream
-
-    try:
-        upstream = parse_upstream(url, strip_prefix)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
-    values = _app_values(session, "proxy", pairs, at, "proxy") | _group_values(group, hash_by)
-    timeout_s = timeout or PROXY_TIMEOUT_S
-    node = _prepare_app(values, lifeline, threads, timeout_s, app=upstream.url, upstream=upstream)
-    return run_master(node, workers, None)
+@serve.command(hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True})
+@click.argument("words", nargs=-1, type=click.UNPROCESSED)
+def proxy(words: tuple[str, ...]) -> None:
+    """Name the replacement of this former command."""
+    raise ConfigError(
+        "`dws serve proxy` was replaced by `dws proxy add HOST[/PATH] URL`, which needs no process and also"
+        " takes --strip-prefix, --hash-by and GROUP=URL. `dws doctor` shows the command for an old proxy"
+    )
 
 
 @serve.command("app-worker", hidden=True)
 @_child_options
 def app_worker(settings: str, log_level: str, lifeline: int | None) -> int:
-    """Run one worker process of an app. `dws serve app` and `dws serve proxy` start these."""
+    """Run one worker process of an app. `dws serve app` starts these."""
     from dws.apps.node import AppNodeSettings
     from dws.apps.worker import run_worker
     from dws.host.directory import directory_of_keys
@@ -459,15 +434,15 @@ def _node_values(session: Session, role: str, pairs: tuple[str, ...]) -> Values:
     return values
 
 
-def _app_values(session: Session, command: str, pairs: tuple[str, ...], at: str, stem: str) -> Values:
-    """Return the validated settings of an app or a proxy. Its default name starts with `stem`."""
+def _app_values(session: Session, pairs: tuple[str, ...], at: str, stem: str) -> Values:
+    """Return the validated settings of an app. Its default name starts with `stem`."""
     values = resolve(session, "app", pairs)
     is_configured = any(map(session.settings.of("app").is_set, ("balancer", "keys")))
     if not is_configured and has_profiles() and session.destination.profile:
         session.refuse_tunnel("an app is a node, which needs the cluster's key file")
     on_host = _on_host(session)
     used = [setting.key for setting in declared_for("app")]
-    warn_of_unused(session.settings, f"dws serve {command}", [*used, "serve.data"] if on_host else used)
+    warn_of_unused(session.settings, "dws serve app", [*used, "serve.data"] if on_host else used)
     values |= on_host
     check_announced(values["advertise"] or values["bind"])
     check_has_keys(values)
@@ -479,24 +454,6 @@ def _app_values(session: Session, command: str, pairs: tuple[str, ...], at: str,
         "prefix": prefix,
         "name": values["name"] or f"{stem}-{socket.gethostname()}-{os.getpid()}",
     }
-
-
-def _group_values(group: str | None, hash_by: str | None) -> Values:
-    if bool(group) != bool(hash_by):
-        raise click.UsageError("use --group and --hash-by together, as in --group east --hash-by cookie:user")
-    return {"group": group or "", "hash_by": hash_by or ""}
-
-
-def _prepare_app(
-    values: Values, lifeline: int | None, threads: int | None, timeout_s: float | None, **own: object
-) -> "AppNodeSettings":
-    """Prepare this process to supervise an app, and return the settings of the app's workers."""
-    _prepare_process(values["log_level"], lifeline, values["balancer"])
-    from dws.apps.node import AppNodeSettings
-
-    return build(
-        AppNodeSettings, values, room=threads or 0, timeout_s=timeout_s or 60.0, since=time.time(), **own
-    )
 
 
 def _on_host(session: Session) -> Values:

@@ -356,7 +356,7 @@ def reopen(session: Session, /, name: str, yes: bool) -> None:
 def allow_app(session: Session, /, prefix: str) -> None:
     """Let apps use the prefix of a removed bucket's app.
 
-    Removing a bucket closes the prefixes of its apps and proxies, so that none of them can answer for the
+    Removing a bucket closes the prefixes of its apps, so that none of them can answer for the
     next customer. Uninstall the old app first, because dws cannot tell it from a new one.
     """
     prefix = f"{checked_site(prefix)}/"

@@ -95,8 +95,8 @@ async def explain(session: Session, address: str, method: str, headers: Sequence
         reserved, answers = await client.internal.app_paths(""), []
         link = cast(ClusterLink, _Link(cast(LoopRunner, client.internal.runner), session.address))
         # Gateways do not report --listings, or what they remember of a stopped app. So all cases must agree.
-        for listings, may_be_proxy, is_dormant in product((False, True), repeat=3):
-            stopped = [Backend(it, None, may_be_proxy, is_dormant) for it in reserved]
+        for listings, has_run, is_dormant in product((False, True), repeat=3):
+            stopped = [Backend(it, None, has_run, is_dormant) for it in reserved]
             table = compile_table(config, host, stopped + _running(status), folder or "")
             is_version = not table.host and path.startswith(VERSIONS)
             if is_version or not table.is_for_site(method, path):
@@ -112,20 +112,20 @@ async def explain(session: Session, address: str, method: str, headers: Sequence
                 raise _unknown("it may be the link to a preview; see `dws releases`")
             answers.append(_steps(found, table))
             if [it.text for it in answers[-1]] != [it.text for it in answers[0]]:
-                cause = "--listings" if listings else "how long its app has been down, and of what kind it is"
+                cause = "--listings" if listings else "how long its app has been down"
                 raise _unknown(f"the gateway's answer depends on {cause}")
     return answers[-1]
 
 
 def _running(status: ClusterStatus) -> list[Backend]:
-    return [Backend(it.prefix, None, is_upstream(it.app)) for it in status.apps if it.state != DEAD]
+    return [Backend(it.prefix, None, not is_upstream(it.app)) for it in status.apps if it.state != DEAD]
 
 
 def domain_table(
     config: ClusterConfig, domain: Domain, status: ClusterStatus, reserved: Sequence[str]
 ) -> list[Row]:
     """Return a domain's guards, its headers, and its actions in order. `reserved` has the apps' prefixes."""
-    apps = [Backend(it, None, may_be_proxy=False) for it in reserved] + _running(status)
+    apps = [Backend(it) for it in reserved] + _running(status)
     table = compile_table(config, domain.host, apps)
     return [*_guard_rows(table, domain), *_action_rows(table, domain)]
 

@@ -42,7 +42,7 @@ _REQUEST_TIMEOUT_S: Final = 2.0
 
 
 def is_app(unit: str) -> bool:
-    return system.role_of(unit) in ("app", "proxy")
+    return system.role_of(unit) == "app"
 
 
 def own_problems(units: Sequence[str]) -> list[Problem]:
@@ -103,7 +103,8 @@ def _is_ready(unit: str, settings: Settings, client: Client) -> bool:
     """Return True if the service of an app or of a separate node works."""
     try:
         if is_app(unit):
-            return any(app.state == ALIVE and app.name in _app_names(unit) for app in client.status().apps)
+            name = f"{unit.partition('@')[2]}-{socket.gethostname().partition('.')[0]}"
+            return any(app.state == ALIVE and app.name == name for app in client.status().apps)
         if unit == system.GATEWAY and (plain := system.Front.of(system.gateway_values(settings)).plain):
             with urllib3.PoolManager(timeout=_REQUEST_TIMEOUT_S, retries=False) as pool:
                 return pool.request("GET", f"{plain.url('http')}/_dws/readyz").status == HTTPStatus.OK
@@ -113,12 +114,6 @@ def _is_ready(unit: str, settings: Settings, client: Client) -> bool:
     except (urllib3.exceptions.HTTPError, DwsError):
         return False
     return system.is_active(unit)
-
-
-def _app_names(unit: str) -> set[str]:
-    """Return the names that a dws-app@ or dws-proxy@ service may have in the cluster's status."""
-    name = f"{unit.partition('@')[2]}-{socket.gethostname().partition('.')[0]}"
-    return {name, f"proxy-{name}"}
 
 
 def _snapshot() -> Snapshot:

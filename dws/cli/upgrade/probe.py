@@ -3,11 +3,13 @@
 Earlier releases run it when they upgrade, so its name and the fields of its output never change.
 """
 
+from contextlib import suppress
 from importlib import import_module
 from typing import Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 import dws
 from dws.catalog.disk import catalog_file
@@ -15,6 +17,7 @@ from dws.cli.hosts.run_settings import check_settings
 from dws.cli.setup import host_files, system
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.settings_file import DIRECTORY, ENVIRONMENT_FILE, settings_of
+from dws.doctor.served_proxies import leftover_findings, served_proxies
 from dws.errors import DwsError
 from dws.host import disks
 from dws.settings.resolution import SYSTEM_FILE
@@ -51,7 +54,22 @@ def describe() -> Description:
     return Description(dws.__version__, formats)
 
 
+def _served_proxies_error() -> str:
+    """Return how to replace each `dws serve proxy` that the upgrade would take offline, or ""."""
+    with suppress(DwsError), system.client_for(settings_of(system.read(SYSTEM_FILE))) as client:
+        served = served_proxies(status := client.status())
+        if in_use := {it.prefix for it in served if it.is_in_use}:
+            found = leftover_findings(served, client.internal.config(), status)
+            return (
+                "it has no `dws serve proxy`. Replace these first. If dws 0.8.0 refuses a `dws proxy add`,"
+                " only stop the process now, and do the rest when all hosts are upgraded:"
+            ) + "".join(f"\n  {it.where}: {it.next}" for it in found if it.where in in_use)
+    return ""
+
+
 if __name__ == "__main__":
     for name in _MODULES:
         import_module(name)
-    print(msgspec.json.encode(describe()).decode())
+    own = describe()
+    own = replace(own, settings_error=own.settings_error or _served_proxies_error())
+    print(msgspec.json.encode(own).decode())

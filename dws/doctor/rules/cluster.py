@@ -26,13 +26,11 @@ from dws.protocol.messages import (
     JOINING,
     STOPPED,
     SUSPECT,
-    AppStatus,
     ClusterStatus,
     FrontEndStatus,
     LossStatus,
     ServerStatus,
     SilentPair,
-    is_upstream,
 )
 from dws.protocol.names import is_in_releases, site_of
 from dws.protocol.places import is_configured
@@ -104,35 +102,6 @@ _ACCEPT: Final = (
 _LASTING: Final = frozenset({"no-keys", "single-copy", "no-place", "etcd-no-spare", "starved"})
 #: Every node sends a heartbeat or repeats a refused request at least once within this time.
 _HEARD_WITHIN_S: Final = 1.5
-
-
-def failing_proxies(status: ClusterStatus) -> list[AppStatus]:
-    """Return the proxy processes whose upstream is down, except those that conflict with another app."""
-    live = [it for it in status.apps if it.state != DEAD and not it.draining]
-    taken = {(it.prefix, it.group) for it in live if not (it.text or is_upstream(it.app))}
-    groups = {(it.prefix, it.name) for it in status.app_groups}
-    grouped = {prefix for prefix, _ in groups}
-
-    def has_place(it: AppStatus) -> bool:
-        is_known = (it.prefix, it.group) in groups if it.group else it.prefix not in grouped
-        return is_known and (it.prefix, it.group) not in taken
-
-    return [it for it in live if it.text and is_upstream(it.app) and has_place(it)]
-
-
-def served_proxy_findings(status: ClusterStatus) -> Iterator[Finding]:
-    """Yield one finding for each prefix with failing upstreams. It is a problem if no other one serves."""
-    serving = {it.prefix for it in status.apps if it.state != DEAD and not (it.text or it.draining)}
-    causes: dict[str, set[str]] = {}
-    for it in failing_proxies(status):
-        causes.setdefault(it.prefix, set()).add(f"{it.name} ({it.app}): {it.text}")
-    remedy = "start the application, or read its log; it gets requests again as soon as it responds"
-    for prefix, texts in sorted(causes.items()):
-        cause = "; ".join(sorted(texts))
-        if prefix in serving:
-            yield notice("app-upstream-down", prefix, f"some of its upstreams are down: {cause}", remedy)
-        else:
-            yield problem("app-down", prefix, f"has no healthy upstream, so requests fail: {cause}", remedy)
 
 
 def loss_findings(status: ClusterStatus, absent: Sequence[str]) -> Iterator[Finding]:
@@ -606,14 +575,12 @@ def _apps(seen: Observations) -> Iterator[Finding]:
                 f"bring it back, or give its accounts to the other groups without their data: {removal}",
             )  # fmt: skip
     grouped = {group.prefix for group in seen.later.app_groups}
-    failing = {(it.prefix, it.name) for it in failing_proxies(seen.later)}
-    yield from served_proxy_findings(seen.later)
     for app in apps:
         name, other = app.name, serving.get(app.prefix)
         if not app.live and other is None:
             step = "check its log and restart it"
             yield problem("app-dead", name, f"all its processes are dead: nothing serves {app.prefix}", step)
-        elif app.live and app.text and (app.prefix, name) not in failing:
+        elif app.live and app.text:
             text, step = f"gets no requests: {app.text}", "start it at another prefix (--at)"
             if app.group or app.prefix in grouped:
                 step = "correct that, or stop it"

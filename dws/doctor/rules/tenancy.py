@@ -8,7 +8,7 @@ used to work is then down. So are a domain that publishes an app's private data,
 
 import shlex
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from math import ceil
 from operator import attrgetter
@@ -182,23 +182,19 @@ def empty_domain_finding(host: str, prefix: str) -> Finding:
     return notice("domain-empty", host, f"the domain serves {prefix}, which has no files", remedy)
 
 
-def reservation_findings(
-    status: ClusterStatus, reservations: Iterable[Record], roots: Container[str] = ()
-) -> Iterator[Finding]:
-    """Yield a finding for each reserved URL prefix whose app is not running.
+def reservation_finding(marker: str, is_root: bool, replacement: str) -> Finding:
+    """Return the finding for a reserved URL prefix whose app is not running.
 
     Args:
-        roots: The prefixes of the domains, at which a reservation hides no pages.
+        is_root: True if the prefix is the folder of a domain.
+        replacement: The commands that put a proxy there, or "" if it has one.
     """
-    known = {app.prefix for app in status.apps}
-    for record in reservations:
-        if (prefix := reserved_app_prefix(record.name)) not in known:
-            effect, step = "visitors get 503, and its files stay hidden", "make the files public"
-            if prefix in roots:
-                effect, step = "its domain serves only the stored files", "release the prefix"
-            text = f"is reserved for an app that is not running: {effect}"
-            remedy = f"start the app, or {step}: dws rm {shlex.quote(record.name)}"
-            yield notice("app-absent", prefix, text, remedy)
+    effect = "its domain hides private files" if is_root else "visitors get 503, and its files stay hidden"
+    remedy = f"if the files are meant for visitors, release the prefix: dws rm {shlex.quote(marker)}"
+    if replacement:
+        remedy = f"start the app, or in the place of `dws serve proxy` run {replacement}; {remedy}"
+    text = f"is reserved for an app that is not running: {effect}"
+    return notice("app-absent", reserved_app_prefix(marker), text, remedy)
 
 
 def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:

@@ -1,1 +1,1 @@
-"""The reverse proxy. Start with proxies.py, or with relay.py, which `dws serve proxy` uses too."""
+"""The reverse proxy. Start with proxies.py, and then read relay.py."""

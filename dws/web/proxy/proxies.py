@@ -285,9 +285,9 @@ class Proxies:
         head = self._head(
             exchange, record.path, hides_credentials, route.vouched, route.request_headers, route.values
         )
-        if route.values:
+        if values := route.values:
             route = replace(route, is_private=route.is_private or names_visitor(record.response_headers))
-            record = replace(record, response_headers=dict(filled(record.response_headers, route.values)))
+            record = replace(record, response_headers=dict(filled(record.response_headers, values)))
         request = replace(head, method=exchange.method, path=route.path, target=route.target(exchange))
         request.base_path = record.base_path
         if exchange.known.upgrade:

@@ -344,11 +344,10 @@ class _Hashed(Struct):
 
 
 class Relay:
-    """The relay of one proxy. `name` is for the log. Use it only on the event loop's thread."""
+    """The relay of one proxy. Use it only on the event loop's thread."""
 
-    def __init__(self, proxy: Proxy, connect: Connect, name: str = "") -> None:
+    def __init__(self, proxy: Proxy, connect: Connect) -> None:
         self.proxy = proxy
-        self._name = name or proxy.name
         self._connect = connect
         self._loop = asyncio.get_running_loop()
         self._upstreams: UpstreamSet[_Server] = UpstreamSet()
@@ -387,16 +386,11 @@ class Relay:
         """Return the results of the upstreams' requests, in the order of the settings."""
         return tuple(self._upstreams.streaks.values())
 
-    async def first_probes(self) -> None:
-        """Wait until the health of each upstream is known. Call this before the first request."""
-        self._start_probes(monotonic())
-        await asyncio.wait(self._tasks)
-
-    async def forward(self, request: Request, visitor: Visitor, *, may_wait: bool = True) -> None:
+    async def forward(self, request: Request, visitor: Visitor) -> None:
         """Relay a request and its response. This needs no asyncio task.
 
         Raises UpstreamError, HttpError for an invalid request, and the visitor's errors. The error is
-        NotConnected only if no upstream has received the request. Without `may_wait`, that is raised at once.
+        NotConnected only if no upstream has received the request.
         """
         call = Call(request, visitor, self.proxy.timeout_s)
         dropped_by: list[_Server] = []
@@ -406,8 +400,7 @@ class Relay:
         try:
             # Each upstream may fail on a reused connection and on a new one, and then one may restart.
             for _ in range(2 * len(self.proxy.upstreams) + 1):
-                server = self._choose(request, now, dropped_by)
-                server = server or await self._wait_for_upstream(request, may_wait)
+                server = self._choose(request, now, dropped_by) or await self._wait_for_upstream(request)
                 if await self._try(call, server, dropped_by):
                     return
             raise self._outage(self._group_of(request))
@@ -468,10 +461,10 @@ class Relay:
         call.closes_at = min(call.closes_at, monotonic() + MOVED_GRACE_S)
         call.end_stream()
 
-    async def _wait_for_upstream(self, request: Request, may_wait: bool) -> _Server:
+    async def _wait_for_upstream(self, request: Request) -> _Server:
         while (server := self._choose(request, monotonic())) is None:
             group = self._group_of(request)
-            if not (may_wait and self._wake_at > -inf and self._upstreams.awaits_restart(monotonic(), group)):
+            if not (self._wake_at > -inf and self._upstreams.awaits_restart(monotonic(), group)):
                 raise self._outage(group)
             self._wait_ended.clear()
             await self._wait_ended.wait()
@@ -562,8 +555,7 @@ class Relay:
             self._start(self._probe(server))
 
     async def _probe(self, server: _Server) -> None:
-        # Only `dws proxy` shows the first response. `dws serve proxy` has no `host`, and does not ask.
-        asks = bool(self.proxy.host) and not server.answer
+        asks = not server.answer  # `dws proxy` shows the first response
         if not (asks or self.proxy.health_path) and monotonic() < server.responded_at + PROBE_EVERY_S / 2:
             report = UpstreamReport(UP)  # an idle connection would hold up a server that has one thread
         else:
@@ -573,7 +565,7 @@ class Relay:
                 server.answer, server.asked_at = report.text, monotonic()
             is_recent = monotonic() < server.asked_at + ANSWER_SHOWN_S
             report = UpstreamReport(UP, server.answer if is_recent else "")
-            if self.proxy.host and self._upstreams.needs_check(server, monotonic()):
+            if self._upstreams.needs_check(server, monotonic()):
                 status = await _home_status(self.proxy, server.upstream, self._connect)
                 self._upstreams.checked(server, status, monotonic())
         self._log_change(server, report)
@@ -582,7 +574,7 @@ class Relay:
 
     def _log_change(self, server: _Server, report: UpstreamReport) -> None:
         before = self._upstreams.reports.get(server, report).state
-        name, label = self._name, server.upstream.label
+        name, label = self.proxy.name, server.upstream.label
         if report.state not in (UP, before):
             _log.warning("%s: the upstream %s is %s: %s", name, label, report.state, report.text)
         elif report.state == UP and before not in (UP, UNKNOWN):

@@ -30,7 +30,6 @@ from dws.web.server.forwarding import (
     end_to_end,
     folded,
     is_websocket_upgrade,
-    upgrade_of,
 )
 from dws.web.server.headers import Headers
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
@@ -241,28 +240,22 @@ def forwarded_request(
 
 
 def app_request(
-    request: Exchange, route: AppRoute, own_origins: frozenset[str], proxies: TrustedProxies | None = None,
-    hides_credentials: bool = False,
-) -> AppRequest:  # fmt: skip
+    request: Exchange, route: AppRoute, own_origins: frozenset[str], proxies: TrustedProxies | None = None
+) -> AppRequest:
     """Return the message for a request that has been authorized under all readings of its path.
 
     The router sets its request ID later.
     """
     changes = {**(route.request_headers or {}), **(route.vouched or {})}
-    it = forwarded_request(request, route.root, route.path, own_origins, proxies, hides_credentials, changes)
+    it = forwarded_request(request, route.root, route.path, own_origins, proxies, vouched=changes)
     query = route.query or request.query_string
     message = AppRequest(
         0, it.method, it.scheme, it.host, it.client, it.root, it.path, query, it.headers, it.size
     )
     # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
     message.raw_path = route.raw_path or ("" if "/../" in f"{request.path}/" else request.raw_path)
-    if route.app.may_be_proxy:
-        message.target, message.is_screened = route.target(request), True
-        message.vouched = {name: value for name, value in changes.items() if FORGEABLE.fullmatch(name)}
     # An app process could not tell a body from the first bytes of the new protocol.
-    if request.known.upgrade and not it.size:
-        message.upgrade = upgrade_of(request) if route.app.may_be_proxy else ""
-        message.websocket = bool(message.upgrade) or is_websocket_upgrade(request)
+    message.websocket = bool(request.known.upgrade) and not it.size and is_websocket_upgrade(request)
     return message
 
 

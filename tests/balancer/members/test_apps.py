@@ -343,10 +343,9 @@ def store_groups(town, *groups):
 @pytest.mark.parametrize(
     ("second", "text", "is_refused"),
     [
-        (EAST | {"app": "http://b:3000"}, "", False),
+        (EAST | {"app": "other:app"}, "", False),
         (WEST, "", False),
-        (EAST, "is already served by http://a:3000", False),
-        (WEST | {"trouble": "the upstream is down"}, "the upstream is down", False),
+        (EAST, "is already served by other:app", False),
         (WEST | {"group": "north"}, "dws app-group add /shop/ north", False),
         (WEST | {"hash_by": "query:user"}, "is dispatched by cookie:user", True),
         ({"since": 0.0}, "is dispatched by cookie:user", True),
@@ -354,7 +353,7 @@ def store_groups(town, *groups):
 )
 def test_process_gets_requests_only_if_it_fits_the_stored_groups(town, second, text, is_refused):
     store_groups(town, "east", "west")
-    town.start("a1", app="http://a:3000", **EAST)
+    town.start("a1", app="other:app", **EAST)
     assert town.start("b1", **second).is_refused == is_refused
     assert town.getting() == ("a1 (b1)" if text else "a1 b1")
     assert text in town.status("b1").text

@@ -1,4 +1,4 @@
-"""The settings that `dws serve app` and `dws serve proxy` give to their workers."""
+"""The settings that `dws serve app` gives to its workers."""
 
 from pathlib import Path
 
@@ -13,17 +13,20 @@ from dws.host.agent.founding import found
 from dws.host.directory import HostDirectory
 
 
-@pytest.mark.parametrize("command", ["app shop:app", "proxy http://127.0.0.1:3000"])
-def test_app_finds_its_host_through_dws_data(
-    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_app_finds_its_host_through_dws_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found(directory := HostDirectory(tmp_path), "a")
     directory.balancers_file.write_text("tcp://192.0.2.1:5600\n")
     started: list[AppNodeSettings] = []
     monkeypatch.setattr(serve, "_prepare_process", lambda *_: None)
     monkeypatch.setattr(master, "run_master", lambda node, *_: started.append(node))
     variables = {"DWS_CONFIG": "", "DWS_DATA": str(tmp_path)}
-    result = CliRunner().invoke(program, f"serve {command} --at /shop/api".split(), env=variables)
+    result = CliRunner().invoke(program, ["serve", "app", "shop:app", "--at", "/shop/api"], env=variables)
     assert (result.exit_code, result.stderr) == (0, "")
     [node] = started
     assert (node.keys, node.balancer, node.prefix) == (directory.keys, directory.balancers_url, "/shop/api/")
+
+
+@pytest.mark.parametrize("words", ["http://127.0.0.1:3000 --at /shop --strip-prefix", "--help", ""])
+def test_former_proxy_command_names_its_replacement(words: str) -> None:
+    result = CliRunner().invoke(program, f"serve proxy {words}".split(), env={"DWS_CONFIG": ""})
+    assert result.exit_code and "`dws proxy add " in f"{result.stderr}{result.exception}"

@@ -15,7 +15,6 @@ import dws
 from dws.protocol.limits import MIB
 from dws.tenancy.records import Rule
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
-from tests.apps.served import ServedApp
 from tests.cluster.sites.test_proxies import upstream
 from tests.support.launcher.launch import launch
 from tests.support.ports import free_port
@@ -209,19 +208,16 @@ def test_visitor_can_neither_supply_nor_remove_a_copied_header(shop, backend):
         shop.cluster.admin.set_domain(HOST, rules=[Rule(forward_auth=url, copy_headers=copied[:1])])
 
 
-def test_served_proxy_passes_on_only_the_forwarded_headers_that_dws_has_set(shop, tmp_path):
+def test_proxy_passes_on_only_the_forwarded_headers_that_dws_has_set(shop):
     url, copied = f"{shop.service.url}/oauth2/auth", ("X-Forwarded-User", "X-Forwarded-Email")
     port = Rule(request_headers={"X-Forwarded-Port": "443"})
-    shop.guard(Rule(path="/served/in", forward_auth=url, copy_headers=copied), port)
+    shop.guard(Rule(path="/api/in", forward_auth=url, copy_headers=copied), port)
     names = [*copied, "X_Forwarded_User", "X-Forwarded-Groups", "X-Forwarded-Port", "X-Forwarded-For"]
     forged = dict.fromkeys(names, "root") | {"Connection": "X-Forwarded-User"}
-    address = "http://" + shop.api.removeprefix("http://")
-    with ServedApp(shop.cluster, tmp_path / "log", address, "/shop/served", "--name", "served"):
-        until(lambda: shop.visit("/served/out").status == 200, "the proxy responds")
-        for path, user in (("/served/in", "ann"), ("/served/out", None)):
-            seen = json.loads(shop.visit(path, SESSION | forged).body)["headers"]
-            assert (seen.get("x-forwarded-user"), seen.get("x-forwarded-port")) == (user, "443")
-            assert "root" not in str(seen)
+    for path, user in (("/api/in", "ann"), ("/api/out", None)):
+        seen = json.loads(shop.visit(path, SESSION | forged).body)["headers"]
+        assert (seen.get("x-forwarded-user"), seen.get("x-forwarded-port")) == (user, "443")
+        assert "root" not in str(seen)
 
 
 def test_login_may_replace_authorization_and_never_learns_the_sites_password(shop):

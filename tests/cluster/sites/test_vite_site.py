@@ -5,7 +5,6 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -64,12 +63,11 @@ def test_vite_site_works_on_its_domain_and_as_a_preview(agency: Site, tmp_path: 
     live = build_and_deploy(agency, "tea", "--domain", "store.localhost")
     preview = build_and_deploy(agency, "coffee", "--preview")
     assert urlsplit(preview).hostname.endswith(".preview.localhost")
-    proxy = partial(agency.cluster.spawn, "serve", "proxy", "--at", "/store/api", stderr=None)
     with (
         running(subprocess.Popen(["node", PROJECT / "backend.mjs"], stdout=subprocess.PIPE)) as backend,
-        running(proxy(f"http://127.0.0.1:{int(backend.stdout.readline())}")),
         chromium.start(tmp_path / "profile", flags=[LOCAL_HOSTS]) as browser,
     ):
+        agency.cluster.admin.add_proxy("store.localhost/api", [f"127.0.0.1:{int(backend.stdout.readline())}"])
         until(lambda: get(live, "/api/ready").text.endswith("/api/ready"), "the proxy", every_s=0.1)
         for url, product in ((live, "tea"), (preview, "coffee"), (live, "tea")):
             host = urlsplit(url).netloc

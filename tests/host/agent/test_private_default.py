@@ -9,6 +9,7 @@ import requests
 import dws
 from dws.cli import exits
 from dws.cli.setup import host_service
+from tests.apps.served import HERE
 from tests.support.launcher.commands import finish
 from tests.support.launcher.launch import Cluster, launch
 from tests.support.waiting import WITHIN_S, until
@@ -60,15 +61,15 @@ def test_app_of_a_removed_bucket_is_refused_until_its_prefix_is_allowed(shared_c
     cluster, admin = shared_cluster, shared_cluster.admin
 
     def serve_once() -> None:
-        with cluster.spawn(*proxy) as process:
+        with cluster.spawn(*app, cwd=HERE) as process:
             try:
-                until(lambda: fetch(f"{cluster.gateway}/old/api/_dws/readyz").ok, "the proxy answers")
+                until(lambda: fetch(f"{cluster.gateway}/old/api/").ok, "the app answers")
                 assert "an app is running" in cluster.command("bucket", "rm", "old", check=False).stderr
             finally:
                 process.terminate()
                 process.communicate()
 
-    proxy = ("serve", "proxy", cluster.s3, "--at", "/old/api", "--strip-prefix")
+    app = ("serve", "app", "tried:app", "--at", "/old/api")
     admin.create_bucket("old", public=True)
     serve_once()
     until(lambda: not cluster.command("bucket", "rm", "-ry", "old", check=False).exit_code, "the removal")
@@ -76,7 +77,7 @@ def test_app_of_a_removed_bucket_is_refused_until_its_prefix_is_allowed(shared_c
     # The successor's own removal and return must not open its predecessor's prefix.
     admin.remove_bucket("old", by_owner=True)
     admin.create_bucket("old", public=True, by_owner=True)
-    refused = finish(cluster.spawn(*proxy), check=False)
+    refused = finish(cluster.spawn(*app, cwd=HERE), check=False)
     assert refused.returncode and "dws bucket allow-app /old/api/" in refused.stderr
     until(lambda: fetch(f"{cluster.gateway}/old/api/a").status_code == 404, "the prefix serves pages")
     cluster.command("bucket", "allow-app", "/old/api")

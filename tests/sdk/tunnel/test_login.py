@@ -62,7 +62,7 @@ def test_admin_login_adds_domains_and_reads_releases(shared_cluster):
     assert f"http://{bucket}.test:" in dws(f"deploy site --to /{bucket} --domain {bucket}.test")
     assert "/index.html" in dws(f"releases /{bucket} --files")
     assert key in dws(f"releases /{bucket}")
-    for line in ("token --read / --for 1h", "keys show admin", "serve proxy http://127.0.0.1:1 --at /api"):
+    for line in ("token --read / --for 1h", "keys show admin", "serve app shop:app --at /api"):
         assert "key file" in dws(line, 6)
     assert "does not apply" in dws("--profile prod serve balancer", 2)
 

@@ -149,6 +149,16 @@ class Visitor:
         await self.accepts.wait()
 
 
+class QuietRelay(Relay):
+    """A relay whose probes request no home page, so that upstreams get only the test's requests."""
+
+    def configure(self, proxy):
+        super().configure(proxy)
+        self._upstreams.needs_check = lambda server, now: False
+        for server in self._upstreams.reports:
+            server.answer = "it was not asked"
+
+
 class Stage:
     def __init__(self):
         self.dialer, self.closing, self.link = Dialer(), [], None
@@ -177,8 +187,8 @@ class Stage:
         return await self.dialer.connect(address, self.guard, verify_tls=self.proxy.verify_tls)
 
     def relay(self, *upstreams, **settings):
-        proxy = Proxy("", upstreams=tuple(ProxyUpstream(it.url) for it in upstreams), **settings)
-        self.closing.append(relay := Relay(proxy, self.connect))
+        proxy = Proxy("a.test", upstreams=tuple(ProxyUpstream(it.url) for it in upstreams), **settings)
+        self.closing.append(relay := QuietRelay(proxy, self.connect))
         return relay
 
     async def pair(self, tls=None, **settings):
@@ -630,8 +640,8 @@ async def test_first_answer_of_an_upstream_is_not_shown_for_good(stage, monkeypa
     upstream = await stage.upstream().start()
     proxy = Proxy("a.test", upstreams=(ProxyUpstream(upstream.url),))
     stage.closing.append(relay := Relay(proxy, stage.connect))
-    await asyncio.gather(relay.first_probes(), upstream.answer(b"HTTP/1.1 500 No\r\n\r\n"))
-    assert "status 500" in relay.reports()[0].text
+    await upstream.answer(b"HTTP/1.1 500 No\r\n\r\n")
+    await until(lambda: "status 500" in relay.reports()[0].text)
     monkeypatch.setattr(relay_module, "ANSWER_SHOWN_S", 0.0)
     await until(lambda: [(it.state, it.text) for it in relay.reports()] == [("up", "")])
     assert upstream.requests.empty()

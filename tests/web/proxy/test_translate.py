@@ -15,8 +15,8 @@ from dws.web.server.forwarding import filter_response_headers, upgrade_of
 from dws.web.server.request_fields import NO_FIELDS, HeaderFields, header_fields, known_fields
 from dws.web.server.trusted_proxies import TrustedProxies
 
-SHOP = Backend("/shop/", may_be_proxy=False)
-ROUTE = AppRoute(Backend("/", may_be_proxy=False), "", "/")
+SHOP = Backend("/shop/", has_run=True)
+ROUTE = AppRoute(Backend("/", has_run=True), "", "/")
 
 
 def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") -> Any:

@@ -88,8 +88,8 @@ class _App:
         self.processes: dict[str, AppConnection] = {}
         self.gone_at = -inf
         """The time at which a process of this app was last removed."""
-        self.may_be_proxy = True
-        """False for a known Python app."""
+        self.has_run = False
+        """True if the latest processes that this router has seen here were those of a Python app."""
 
     def is_expected(self, now: float) -> bool:
         """Return True if the app is running, has groups, or stopped so recently that it may be restarting."""
@@ -295,10 +295,10 @@ class AppRouter:
                 self._apply(app, app.dispatcher.remove(process, now))
                 process.close()
         self._serving = {ref.prefix for ref in refs if not ref.draining}
-        proxied = {ref.prefix for ref in refs if ref.is_proxy}
+        proxied = {ref.prefix for ref in refs if messages.is_upstream(ref.app)}
         for ref in refs:
             app = self._app_at(ref.prefix)
-            app.may_be_proxy = ref.prefix in proxied
+            app.has_run = ref.prefix not in proxied
             group = groups[ref.prefix, ref.endpoint]
             process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint, group)
             if ref.draining:
@@ -313,7 +313,7 @@ class AppRouter:
 
     def _publish(self, now: float) -> None:
         apps = self._apps.values()
-        backends = tuple(Backend(it.prefix, None, it.may_be_proxy, not it.is_expected(now)) for it in apps)
+        backends = tuple(Backend(it.prefix, None, it.has_run, not it.is_expected(now)) for it in apps)
         if backends != self.backends:
             self.backends = backends
             self.generation += 1
@@ -325,10 +325,10 @@ class AppRouter:
         )  # fmt: skip
         return process
 
-    def serve(self, request: Exchange, route: AppRoute, *, hides_token: bool = False) -> asyncio.Future[None]:
+    def serve(self, request: Exchange, route: AppRoute) -> asyncio.Future[None]:
         """Start to forward a request. Return a future that is done when the app has no more to send."""
         answered = self._loop.create_future()
-        message = app_request(request, route, self._own_origins, self._proxies, hides_token)
+        message = app_request(request, route, self._own_origins, self._proxies)
         visit = _AppCall(self._app_at(route.app.prefix), route, request, message, answered)
         try:
             visit.claim = self._memory.admit(request, visit.app.bucket)
@@ -517,7 +517,7 @@ class AppRouter:
             return
         effects, failure = visit.pool.refused(visit, monotonic()), Fail(visit, LOST)
         # The pool has given up, but the request never ran, so it can still wait.
-        may_wait = failure in effects and (visit.app.groups is not None or visit.app.may_be_proxy)
+        may_wait = failure in effects and visit.app.groups is not None
         self._apply(visit.app, [it for it in effects if not (may_wait and it == failure)])
         if may_wait:
             self._detach(visit)

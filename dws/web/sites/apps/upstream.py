@@ -158,9 +158,8 @@ class Tunnel:
     async def run(self) -> None:
         """Relay bytes until the app closes or the client is gone. The caller must then call `close`."""
         headers = filter_response_headers(self._head.headers, keeps_length=False)
-        protocol = dict(self._head.headers).get("upgrade", "websocket")
         try:
-            stream = self._client.switch_protocols(protocol, headers)
+            stream = self._client.switch_protocols("websocket", headers)
             async with asyncio.TaskGroup() as tasks:
                 reading = tasks.create_task(self._to_app())
                 await self._to_visitor(stream)

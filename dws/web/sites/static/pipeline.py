@@ -404,15 +404,15 @@ class Pipeline:
 
     async def _forward(self, request: Exchange, key: RouteKey, route: Route, app: AppRoute) -> None:
         """Pass an authorized request on to its app or proxy."""
-        # An upstream may be a customer's, and must not learn the operator's token.
-        hides = app.app.may_be_proxy and self._permission.has_token(request)
         request.is_forwarded = True
         if not key.host:
             request.bucket = known_bucket(self._watch.config, key.root + key.path)
         if (proxy := app.app.proxy) is None:
             request.app_prefix = app.app.prefix
-            await self._apps.serve(request, app, hides_token=hides)
+            await self._apps.serve(request, app)
         else:
+            # An upstream may be a customer's, and must not learn the operator's token.
+            hides = self._permission.has_token(request)
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
             for protection in route.own_passwords:
                 hides = hides or is_meant_for(protection, request)

@@ -145,7 +145,7 @@ def test_router_lists_its_apps_and_counts_their_changes() -> None:
         calls.table = AppsAre(2, [AppRef(prefix, "a:a", "a", ONE, 8, False) for prefix in ("/", "/shop/")])
         front.tick(monotonic())
         generation = front.generation
-        assert set(front.backends) == {Backend(it, may_be_proxy=False) for it in ("/", "/shop/")}
+        assert set(front.backends) == {Backend(it, has_run=True) for it in ("/", "/shop/")}
         front.tick(monotonic())
         assert front.generation == generation > 0
 
