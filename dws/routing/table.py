@@ -67,8 +67,8 @@ class RouteTable(Struct, frozen=True, eq=False):
         rules: The rules of the domain. A preview has those of its site's domain too.
         is_uniform: True if the domain has only proxies, and its rules and passwords cover all paths alike.
         is_bare: True if the domain is an IP address or a name without a dot.
-        hides_private: True if the root is reserved for an app that has not been seen running. Its data may be
-            in the folder, so the domain serves no private stored file, even if a proxy has taken its place.
+        hides_private: True if the root is reserved for an app that has not been seen running, or that a proxy
+            has replaced. Its data may be in the folder, so the domain serves no private stored file.
     """
 
     config: ClusterConfig
@@ -138,7 +138,7 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
         root = domain.prefix[:-1] if has_folder else DOMAIN_SCOPES + domain.host
 
     by_prefix = {it.prefix: it for it in apps if it.prefix.startswith(f"{root}/")}
-    hides_private = (root_app := by_prefix.get(f"{root}/")) is not None and not root_app.has_run
+    root_app = by_prefix.get(f"{root}/")
     # All releases of a site share its proxies. A proxy takes the place of an app with the same prefix.
     owner = preview.domain if preview else domain
     for proxy in config.proxies.get(owner.host, ()) if owner else ():
@@ -146,6 +146,7 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
         source = "" if (at := preceded_rule(own, proxy)) is None else rule_source(own.host, at, own.rules[at])
         by_prefix[prefix] = Backend(prefix, proxy, precedes=source)
     root_backend = by_prefix.pop(f"{root}/", None)
+    hides_private = root_app is not None and not (root_backend and root_backend.has_run)
     backends = tuple(sorted(by_prefix.values(), key=lambda it: len(it.prefix), reverse=True))
 
     # The character after the slash is `0`, so this is the range of the prefixes below the root.

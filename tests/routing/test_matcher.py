@@ -251,6 +251,7 @@ def test_redirect_spares_a_preflight_and_yields_to_a_file_for_every_method():
         ({"apps": [Backend("/shop/", has_run=True)]}, False, File),
         ({"settings": [Proxy(HOST)]}, False, File),
         ({"settings": [Proxy(HOST)], "apps": [Backend("/shop/", is_dormant=True)]}, False, Forward),
+        ({"settings": [Proxy(HOST)], "apps": [Backend("/shop/", has_run=True)]}, False, Forward),
         ({"settings": [Proxy(HOST)], "apps": [Backend("/shop/")]}, True, File),
     ],
 )
