@@ -21,8 +21,9 @@ if TYPE_CHECKING:
     from dws.bulk.undo.plan import UndoKind as UndoKind
     from dws.bulk.undo.survey import UndoResult as UndoResult
     from dws.client.trace import Trace as Trace
-    from dws.declared.applying import Applied as Applied
-    from dws.declared.applying import AppliedChange as AppliedChange
+    from dws.config.changing import Applied as Applied
+    from dws.config.changing import AppliedChange as AppliedChange
+    from dws.config.key_calls import Credentials as Credentials
     from dws.declared.applying import apply as apply
     from dws.declared.applying import apply_async as apply_async
     from dws.declared.applying import export as export
@@ -52,7 +53,6 @@ if TYPE_CHECKING:
     from dws.sdk.client import connect as connect
     from dws.sdk.config_calls import AccessKeyInfo as AccessKeyInfo
     from dws.sdk.config_calls import BucketInfo as BucketInfo
-    from dws.sdk.config_calls import Credentials as Credentials
     from dws.sdk.history_calls import EraseResult as EraseResult
     from dws.sdk.history_calls import HistoryEvent as HistoryEvent
     from dws.sdk.history_calls import PurgeResult as PurgeResult
@@ -87,7 +87,7 @@ _EXPORTS = {
     "dws.bulk.record": "BulkChange",
     "dws.bulk.undo.plan": "UndoChange UndoKind",
     "dws.bulk.undo.survey": "UndoResult",
-    "dws.declared.applying": "Applied AppliedChange apply apply_async export export_async",
+    "dws.declared.applying": "apply apply_async export export_async",
     "dws.deploy.site": "Site",
     "dws.client.trace": "Trace",
     "dws.protocol.config": "Config",
@@ -95,7 +95,9 @@ _EXPORTS = {
     "dws.protocol.names": "Kind format_version make_version parse_version",
     "dws.sdk.async_client": "AsyncClient connect_async",
     "dws.sdk.client": "Client OpenPage PageWriter Progress PutResult RemoveResult UploadResult connect",
-    "dws.sdk.config_calls": "AccessKeyInfo BucketInfo Credentials",
+    "dws.sdk.config_calls": "AccessKeyInfo BucketInfo",
+    "dws.config.key_calls": "Credentials",
+    "dws.config.changing": "Applied AppliedChange",
     "dws.sdk.history_calls": "EraseResult HistoryEvent PurgeResult",
     "dws.sdk.site_calls": "SiteInfo SiteListing TrafficReport",
     "dws.sdk.transport.trace_hooks": "Observer",

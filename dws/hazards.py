@@ -68,6 +68,9 @@ class Consent(NamedTuple):
         return Consent(self.options.union(it.option for it in hazards), self.secrets.union(secrets))
 
 
+NO_CONSENT: Final = Consent()
+
+
 class Unsafe(Refused):
     """A change was refused because it would expose, destroy or miss something. Nothing was changed.
 

@@ -35,7 +35,7 @@ IO_PACKAGES = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
-    "dws.doctor", "dws.importing", "dws.installation", "dws.catalog.disk", "dws.declared",
+    "dws.doctor", "dws.importing", "dws.installation", "dws.catalog.disk", "dws.declared", "dws.config",
 )  # fmt: skip
 #: The modules and subpackages that must be pure nevertheless. The first entry stands only for its `__init__`.
 PURE_IN_IO_PACKAGES = (
@@ -51,12 +51,13 @@ PURE_IN_IO_PACKAGES = (
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.watching.notifier",
     "dws.doctor.alerts.receivers", "dws.web.proxy.upstream_set", "dws.logs.redaction",
     "dws.cli.upgrade.trial", "dws.bulk.undo.audit", "dws.web.base.verdicts",
+    "dws.config.change", "dws.config.tables", "dws.config.entries", "dws.config.views",
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (
     ("runtime",), ("stores", "tenancy"), ("logs", "installation"), ("access",), ("catalog", "routing"),
     ("client", "balancer", "webserver", "auth"),
-    ("catalog.disk", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
+    ("catalog.disk", "recording", "settings", "sdk", "web.server"), ("config",), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"), ("host",), ("doctor",),
     ("backup", "web.base"), ("web.proxy", "declared"),
     ("apps", "web.monitoring", "web.tunnel"), ("web.sites", "web.s3"),

@@ -1,74 +1,53 @@
 """`dws.apply` and `dws.export`, which make a cluster match a file and print a cluster as a file.
 
-A run reads the records, plans, and reviews the whole plan. Only then does it claim the configuration and
-write. An ordinary plan is one atomic write. A larger one takes several, in the order of the plan, so a run
-that is killed leaves nothing exposed, and the next run plans the rest.
+A run computes the records that the file wants, and `dws.config` reviews them like those of any command. Only
+then does the run claim the configuration and write. If it is killed, the next run plans the rest.
 """
 
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from functools import cache
-from itertools import groupby
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, partial
 from math import inf
+from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import DecodeError, Meta, Struct, msgpack
+from msgspec.structs import replace
 
 from dws.bulk.claim import Claim
 from dws.bulk.record import BulkChange, Busy
+from dws.config.bucket_calls import new_bucket
+from dws.config.change import MARK, Change
+from dws.config.changing import Applied, Plan, conclude, read_world, reviewed, write
+from dws.config.consistency import completed
+from dws.config.proxy_calls import read_error_page
+from dws.config.tables import blaming
+from dws.config.views import table_for
 from dws.declared.file import FILE_MAX_BYTES, File, file_text, read_file
-from dws.declared.plan import Change, plan, records_in_use
-from dws.declared.review import Review, SealSchedule, Step
+from dws.declared.plan import check_keeps_access, ownership_hazards, records_in_use, wanted_changes
 from dws.declared.scope import Scope
-from dws.declared.sections import SECTIONS, World
-from dws.declared.tables import BadValue, blaming
-from dws.errors import BadRequest, Conflict, ErrorReason
+from dws.declared.sections import SECTIONS, FileWorld
+from dws.errors import BadRequest, Conflict, NotAllowed
 from dws.hazards import Consent, Hazard, Unsafe, unaccepted
-from dws.protocol.messages import Record
+from dws.protocol.messages import DOWN
 from dws.protocol.names import CONFIG_PREFIX
-from dws.routing.review import rule_hazards
-from dws.sdk.audited import write_records
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
-from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.proxies import host_ids
-from dws.tenancy.records import DOMAINS, AccessKey, Bucket, Domain, SitePassword
-from dws.tenancy.records.backups import SCHEDULE_PAGE
-from dws.tenancy.records.domains import split_domain
-from dws.tenancy.records.marks import mark_in
+from dws.tenancy.records import BY_ADMIN, ROOT, AccessKey, Bucket, Proxy
+from dws.tenancy.records.alerts import Receiver
+from dws.tenancy.records.backups import SCHEDULE_PAGE, BackupSchedule
+from dws.tenancy.records.proxies import HIDDEN
+from dws.tenancy.validation import checked_bucket
 
-#: A batch has at most 1 MiB of metadata, and a record or an audit entry takes up to 4 KiB.
-_BATCH_PAGES: Final = 200
+#: Returns the content of a schedule's page, and its hazards. It needs the cluster's key file.
+SealSchedule = Callable[[BackupSchedule], tuple[bytes, list[Hazard]]]
 #: How long a run waits for other runs.
 _PATIENCE_S: Final = 120.0
 _RETRY_S: Final = 0.5
 _SOURCE_MAX_CHARS: Final = 200
-
-
-class AppliedChange(Struct, frozen=True):
-    """One record that `dws.apply` changes.
-
-    Attributes:
-        action: "add", "change", "remove", or "mark" for a record that already matches the file.
-        kind: The command that manages the record, such as "domain" or "access-key".
-        details: The keys that the record loses and gets, as the lines of a diff.
-    """
-
-    action: str
-    kind: str
-    name: str
-    details: tuple[str, ...] = ()
-
-
-class Applied(Struct, frozen=True):
-    """The result of `dws.apply`. Only a dry run has `hazards`: those that would stop the real run."""
-
-    name: str
-    changes: tuple[AppliedChange, ...]
-    dry_run: bool = False
-    hazards: tuple[Hazard, ...] = ()
 
 
 class Options(NamedTuple):
@@ -97,8 +76,16 @@ class _Sent(Struct, frozen=True):
 
 
 def load_file(path: str | os.PathLike[str]) -> File:
+    """Read a file, and the error pages that it names relative to its own folder. Raises ConfigError."""
     with open(path, "rb") as stream:
-        return read_file(stream.read(FILE_MAX_BYTES + 1), os.fspath(path))
+        file = read_file(stream.read(FILE_MAX_BYTES + 1), os.fspath(path))
+    pages: dict[str, bytes] = {}
+    for entry in file.entries:
+        names = {entry.values.get("error_page", ""), *(it.error_page for it in entry.values.get("rules", ()))}
+        for name in names - {"", HIDDEN, *pages}:
+            with file.locating(), blaming(*entry.place):
+                pages[name] = read_error_page(Path(path).parent / name)
+    return file._replace(error_pages=pages)
 
 
 async def apply_async(
@@ -111,7 +98,7 @@ async def apply_async(
     Raises ConfigError for an invalid file, and Unsafe for a hazard. Nothing is changed then.
 
     Args:
-        prune: Remove the domains, keys and backup schedule that the file has dropped.
+        prune: Accept that what the file has dropped goes offline, or that a protection ends.
         take_over: Declare records that a file with another name has declared.
         env: The variables with the secrets. The default is the environment.
     """
@@ -133,13 +120,13 @@ async def export_async(client: ClientCalls, name: str = "") -> str:
     The file leaves out what files with other names declare, and a comment names those. The default `name` is
     that of the only file that has been applied, or else "main".
     """
-    world, _ = await _read_world(client, {})
+    world = FileWorld(await client.internal.config(), await client.status(), time.time())
     owners = {page: file for page in world.config.pages if (file := world.config.declared_by(page))}
     names = set(owners.values())
     name = name or (min(names) if len(names) == 1 else "main")
     others = ", ".join(sorted(names - {name}))
     tables = (
-        (section, title, section.table(record))
+        (section, title, table_for(record))
         for section in SECTIONS.values()
         for title, (page, record) in sorted(records_in_use(world, section).items())
         if owners.get(page, name) == name
@@ -151,12 +138,6 @@ async def export_async(client: ClientCalls, name: str = "") -> str:
 def export(client: Client, name: str = "") -> str:
     """Return the cluster's configuration as the text of a file. See `dws.export_async`."""
     return client.internal.run(export_async, name)
-
-
-async def _read_world(client: ClientCalls, env: Mapping[str, str]) -> tuple[World, list[Record]]:
-    pages = await client.internal.records(CONFIG_PREFIX)
-    config = ClusterConfig(pages, await client.private_prefixes())
-    return World(config, await client.status(), env, time.time()), pages
 
 
 async def apply_sent(client: ClientCalls, key: AccessKey, body: bytes) -> Applied:
@@ -192,105 +173,88 @@ async def apply_file(client: ClientCalls, file: File, options: Options) -> Appli
     runner, deadline = client.internal.runner, time.monotonic() + _PATIENCE_S
     warn = cache(runner.on_warning)
     while True:
-        world, pages = await _read_world(client, options.env)
-        declared = _declared_versions(world.config)
         with file.locating():
-            steps, hazards = await _reviewed(client, file, options, world, pages)
-        changes = (it.change for it in steps)
-        shown = (AppliedChange(it.action, it.section.subject, it.name, tuple(it.details)) for it in changes)
-        result = Applied(file.name, tuple(shown), options.dry_run, tuple(hazards))
+            plan = await _planned(client, file, options)
         if options.dry_run:
-            return result
-        if hazards:
-            raise Unsafe(hazards)
+            return plan.shown(file.name, dry_run=True)
+        if plan.hazards:
+            raise Unsafe(plan.hazards)
+        declared = _declared_versions(plan.world.config)
         claim = Claim(client, BulkChange("apply", (CONFIG_PREFIX,), (file.source,), options.by), warn)
+        has_writes = any(it.entries for it in plan.steps)
         try:
             # A run without changes only clears the record of a killed run.
-            async with claim.held(is_large=bool(steps), undone_to=inf):
-                if steps and declared != _declared_versions(await client.internal.config()):
+            async with claim.held(is_large=has_writes, undone_to=inf):
+                if has_writes and declared != _declared_versions(await client.internal.config()):
                     raise Busy("other runs of `dws apply` keep changing the configuration; try again later")
-                for batch in _batches(steps):
-                    claim.check()
-                    writes = [it for step in batch for it in step.writes]
-                    await write_records(client, writes, *(it.entry for it in batch))
+                contents = await write(client, plan, options.by, claim.check)
         except Conflict:
             if time.monotonic() > deadline:
                 raise
             await runner.sleep(_RETRY_S)
             continue
-        if any(_may_protect(it.change) for it in steps):
-            await require_in_force(runner)
-        return result
+        for info in (await conclude(client, plan, contents, options.by)).proxies:
+            for failed in (it for it in info.upstreams if it.state == DOWN):
+                warn(f"the upstream {failed.upstream.label} of {info.name} is down: {failed.text}")
+        return plan.shown(file.name)
 
 
 def _declared_versions(config: ClusterConfig) -> dict[str, int]:
     return {page: it.version for page, it in config.pages.items() if config.declared_by(page)}
 
 
-def _may_protect(change: Change) -> bool:
-    return change.action != "mark" and bool(change.old or isinstance(change.new, Bucket | SitePassword))
-
-
-async def _reviewed(
-    client: ClientCalls, file: File, options: Options, world: World, pages: list[Record]
-) -> tuple[list[Step], list[Hazard]]:
-    """Return the steps of the plan, and the hazards that the caller has not accepted."""
-    before, marks = world.config, {it.name: mark_in(it.extra) for it in pages}
-    scope = Scope(options.key, before, host_ids(world.status)) if options.key else None
+async def _planned(client: ClientCalls, file: File, options: Options) -> Plan:
+    world = await _read_world(client, file, options.env)
+    config, offload = world.config, client.internal.runner.offload
+    scope = Scope(options.key, config, host_ids(world.status)) if options.key else None
     if scope is not None:
         scope.check_names(file)
+    changes = await offload(wanted_changes, file, world)
+    if scope is not None:
         # Others may use the same file name, and what they declare must not count as dropped.
-        marks = {DOMAINS + it: marks[DOMAINS + it] for it in before.domains if scope.is_own(it)}
-    changes = await client.internal.runner.offload(plan, file, world, marks)
+        changes = [it for it in changes if it.place or scope.may_drop(it)]
     if identity := await client.internal.identity():
-        _check_keeps_access(identity.author, changes)
+        check_keeps_access(identity.author, changes)
         # An access key may not even mark the schedule.
-        changes = [it for it in changes if (it.page, it.action) != (SCHEDULE_PAGE, "mark")]
+        changes = [it for it in changes if (it.page, it.action) != (SCHEDULE_PAGE, MARK)]
+    changes = await offload(completed, world, changes)
     if scope is not None:
         await scope.check_changes(client, changes)
-    hazards = unaccepted(_ownership_hazards(file.name, before, changes), options.consent)
-    review, steps = Review(client, world, pages, changes, options.by, options.seal_schedule), []
-    for change in changes:
-        with blaming(*change.place):
-            steps.append(step := await review.step(change))
-        folder = change.new.prefix if isinstance(change.new, Domain | SitePassword) else f"/{change.name}"
-        hazards += unaccepted(step.hazards, options.consent.within(folder))
-    for host in (it.name for it in changes if isinstance(it.new, Domain) and it.action != "mark"):
-        hazards += unaccepted(rule_hazards(before, review.config, host), options.consent)
-    # The domains of one folder may share a hazard.
-    return steps, list({(it.text, tuple(it.names)): it for it in hazards}.values())
+    hazards = list(ownership_hazards(file, config, changes))
+    for index, change in enumerate(changes):
+        with change.blamed():
+            changes[index], found = await _sealed(client, change, world.now, options.seal_schedule)
+        hazards += found
+    plan = await reviewed(client, world, changes, options.by, options.consent)
+    return plan._replace(hazards=unaccepted(hazards, options.consent) + plan.hazards)
 
 
-def _check_keeps_access(author: str, changes: list[Change]) -> None:
-    for key in (it.new for it in changes if isinstance(it.old, AccessKey) and it.old.author == author):
-        if key.revoked_at or not key.admin:
-            advice = "keep it in the file as an admin key, or apply the file with another key or on a host"
-            raise BadValue(f"this run would lock out its own access key, {key.name}; {advice}")
+async def _read_world(client: ClientCalls, file: File, env: Mapping[str, str]) -> FileWorld:
+    rules = (rule for it in file.entries for rule in it.values.get("rules", ()))
+    has_upstreams = any(it.proxy or it.forward_auth for it in rules)
+    has_upstreams |= any(it.section.record_type is Proxy for it in file.entries)
+    world, buckets = await read_world(client, () if has_upstreams else None), {}
+    for entry in (it for it in file.entries if it.section.record_type is Bucket):
+        with blaming(*entry.place):
+            if (name := checked_bucket(entry.name)) != ROOT and not world.config.bucket(name):
+                has_history = "history_s" not in entry.values
+                buckets[name] = await new_bucket(client, world, name, BY_ADMIN, has_history=has_history)
+    return FileWorld(world.config, world.status, world.now, world.balancers, env, file.error_pages, buckets)
 
 
-def _ownership_hazards(name: str, config: ClusterConfig, changes: list[Change]) -> Iterator[Hazard]:
-    def label(change: Change) -> str:
-        return f"{change.section.subject} {change.name}"
+async def _sealed(
+    client: ClientCalls, change: Change, now: float, seal_schedule: SealSchedule | None
+) -> tuple[Change, list[Hazard]]:
+    """Return the change of an alert or of the backup with its encrypted secret, and the hazards of that."""
+    if isinstance(change.new, Receiver) and change.secret and change.mark:
+        from dws.doctor.alerts import control, urls  # imported late, because few runs change an alert
 
-    owners = ((it, config.declared_by(it.page) or name) for it in changes if it.old)
-    if others := [f"{label(it)} (by {owner})" for it, owner in owners if owner != name]:
-        remedy = "leave them to their file"
-        yield Hazard(ErrorReason.LOSS, "another file declares these records", others, remedy, "take_over")
-    if dropped := [label(it) for it in changes if it.action == "remove" and it.section.needs_prune]:
-        yield Hazard(ErrorReason.OUTAGE, "the file no longer declares", dropped, "put them back", "prune")
-
-
-def _batches(steps: list[Step]) -> Iterator[list[Step]]:
-    """Split the steps into atomic writes, but never between a domain and its proxies."""
-    batch, pages = list[Step](), 0
-    for _, together in groupby(steps, lambda it: it.change.order):
-        group = list(together)
-        records = (it for step in group for it in (step.change.old, step.change.new))
-        parts = sum(len(split_domain(it)[1]) for it in records if isinstance(it, Domain))
-        size = parts + sum(len(it.writes) + 1 for it in group)
-        if batch and pages + size > _BATCH_PAGES:
-            yield batch
-            batch, pages = [], 0
-        batch, pages = batch + group, pages + size
-    if batch:
-        yield batch
+        check = partial(urls.checked_url, change.secret, is_heartbeat=change.new.is_heartbeat)
+        receiver = await control.with_url(client, change.new, await client.internal.runner.offload(check))
+        return change._replace(new=replace(receiver, digest=change.mark.secret.hex())), []
+    if isinstance(change.new, BackupSchedule) and change.has_effect:
+        if seal_schedule is None:
+            raise NotAllowed("[backup] needs the cluster's key file; run `dws apply` on a host")
+        content, hazards = seal_schedule(schedule := replace(change.new, set_at=now))
+        return change._replace(new=schedule, content=content), hazards
+    return change, []

@@ -3,7 +3,7 @@
 import re
 import tomllib
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import reduce
 from operator import getitem
@@ -11,10 +11,11 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
+from dws.config.tables import BadValue, Place, Table, blaming, toml_key, toml_value, values_of
 from dws.declared.sections import SECRET_ENV, SECTIONS, Section
-from dws.declared.tables import BadValue, Place, Table, blaming, toml_key, toml_value, values_of
 from dws.errors import ConfigError
 from dws.primitives.pasted import checked_text
+from dws.protocol.limits import CONFIG_MAX_PAGES
 
 FILE_MAX_BYTES: Final = 4 << 20
 #: Finding a line parses the file some dozen times, so the errors in a larger file name only the key.
@@ -33,21 +34,26 @@ _SYNTAX_ADVICE: Final = {
 
 
 class Entry(NamedTuple):
-    """One table of a file, with its values by field name."""
+    """One table of a file, with its values by field name. `keys` are as the file spells them."""
 
     section: Section[Any]
     name: str
     values: Table
     place: Place
+    keys: frozenset[str]
 
 
 class File(NamedTuple):
-    """A file whose keys and types are valid. `source` is its path, for messages."""
+    """A file whose keys and types are valid. `source` is its path, for messages.
+
+    `error_pages` has the content of the files that it names, once they are read.
+    """
 
     source: str
     text: str
     name: str = ""
     entries: tuple[Entry, ...] = ()
+    error_pages: Mapping[str, bytes] = {}
 
     @contextmanager
     def locating(self) -> Iterator[None]:
@@ -96,6 +102,9 @@ def read_file(data: bytes, source: str) -> File:
         values_of(Struct, document, dict.fromkeys(["name", *SECTIONS], Any))
         if not (isinstance(name := document.get("name"), str) and _NAME.fullmatch(name)):
             raise BadValue(f'the file must start with a name of {_NAME_RULE}, as in name = "main"', "name")
+        tables = (document.get(key) for key, it in SECTIONS.items() if it.key != "backup")
+        if (count := sum(len(it) for it in tables if isinstance(it, dict | list))) > CONFIG_MAX_PAGES:
+            raise BadValue(f"the file has {count:,} tables, but a cluster holds at most {CONFIG_MAX_PAGES:,}")
         entries = (it for key in SECTIONS if key in document for it in _entries(SECTIONS[key], document[key]))
         return file._replace(name=name, entries=tuple(entries))
 
@@ -119,9 +128,10 @@ def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
             if key == "domains" and "$" in str(place[-1]):
                 raise BadValue("the file does not expand variables; write the name itself")
             values = values_of(section.record_type, table, section.extras)
-            if not re.fullmatch(r"[A-Za-z_]\w{0,99}", values.get(SECRET_ENV, "_")):
-                raise BadValue("give the name of an environment variable, without $", SECRET_ENV)
-        yield Entry(section, str(place[-1]), values, place)
+            if not all(re.fullmatch(r"[A-Za-z_]\w{0,99}", it) for it in section.variables(values)):
+                place_of_key = [SECRET_ENV] if SECRET_ENV in values else []
+                raise BadValue("give the name of an environment variable, without $", *place_of_key)
+        yield Entry(section, str(place[-1]), values, place, frozenset(table))
 
 
 def _rest_of_name(table: Table, depth: int = 8) -> str:

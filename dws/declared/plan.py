@@ -1,168 +1,164 @@
-"""Computes the changes that make the records match a file, in a safe order. There is no I/O."""
+"""Computes the records that a file wants, and finds what it may not drop unasked. There is no I/O."""
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dws.access.public_access import PublicAccess
+from dws.config.change import ADD, REMOVE, Change
+from dws.config.tables import BadValue, blaming
+from dws.config.views import name_of, table_for
 from dws.declared.file import Entry, File
-from dws.declared.sections import SECRET_ENV, SECTIONS, Section, World
-from dws.declared.tables import BadValue, Place, Table, blaming, toml_value
+from dws.declared.sections import SECRET_ENV, SECTIONS, FileWorld, Section
+from dws.errors import ErrorReason
+from dws.hazards import Hazard
+from dws.routing.proxies import proxies_of
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import hash_password
-from dws.tenancy.records import Bucket, Domain, Proxy, SitePassword, page_of
+from dws.tenancy.records import AccessKey, Domain, record_kind
 from dws.tenancy.records.alerts import Receiver
 from dws.tenancy.records.marks import Mark
+from dws.tenancy.records.proxies import error_page_of
 from dws.tenancy.records.registry import removal_time
-from dws.tenancy.validation import checked_host
+
+_DIGEST_BYTES: Final = 12
 
 
-class Change(NamedTuple):
-    """The change of one record. `old` is None for a new record, and `new` is None for an empty page.
-
-    Attributes:
-        action: "add", "change", "remove", or "mark" if the record only gets another mark.
-        values: The values of the file's table. A removal has none.
-        secret: The record's new secret, or "" if that stays.
-    """
-
-    action: str
-    section: Section[Any]
-    name: str
-    page: str
-    old: Any
-    new: Any
-    mark: Mark
-    values: Table
-    place: Place = ()
-    secret: str = ""
-
-    def __repr__(self) -> str:
-        return f"Change({self.action} {self.section.subject} {self.name})"
-
-    @property
-    def opens_bucket(self) -> bool:
-        """True if a bucket gets more readers, or stops applying the passwords in its files."""
-        if not isinstance(new := self.new, Bucket):
-            return False
-        old = self.old or Bucket(new.name)
-        policies = (PublicAccess.of_policy(it) for it in (old, new))
-        has_more = any(set(now) - set(before) for before, now in zip(*policies, strict=True))
-        # Unless the file says otherwise, a folder that has files stays a site.
-        ends_site = not new.is_site if self.old else new.is_site is False
-        return has_more or bool(new.public and not old.public) or bool(old.is_site and ends_site)
-
-    @property
-    def order(self) -> tuple[int, str]:
-        """Protections come first, then domains, and lifted guards last. Equal ones are written together."""
-        if self.action == "mark":
-            return 6, self.page
-        if isinstance(self.new, Domain | Proxy):
-            return 3, self.new.host
-        if isinstance(self.new, SitePassword):
-            return 5 if self.action == "remove" else 2, self.page
-        return (4 if self.opens_bucket else 0) if isinstance(self.new, Bucket) else 1, self.page
-
-    @property
-    def details(self) -> list[str]:
-        """The keys that the change removes and sets, as the lines of a diff. They hold no secret or hash."""
-        if self.action == "mark" or self.new is None or removal_time(self.new):
-            return []
-        old, new = (list(_lines(self.section.table(it))) if it else [] for it in (self.old, self.new))
-        kept = set(old).intersection(new)
-        lines = [f"- {it}" for it in old if it not in kept] + [f"+ {it}" for it in new if it not in kept]
-        if self.secret:
-            return [*lines, "+ a new secret"]
-        return lines or ["+ another order, host or hidden value"] * (self.action == "change")
-
-
-def _lines(table: Table) -> Iterator[str]:
-    for key, value in table.items():
-        if isinstance(value, list) and value and isinstance(value[0], dict):
-            yield from (f"{key}: {toml_value(it)}" for it in value)
-        else:
-            yield f"{key} = {toml_value(value)}"
-
-
-def records_in_use(world: World, section: Section[Any]) -> dict[str, tuple[str, Any]]:
+def records_in_use(world: FileWorld, section: Section[Any]) -> dict[str, tuple[str, Any]]:
     """Return the page and the record of each name in a section."""
-    records = ((page, it) for page, it in world.config.records.items() if type(it) is section.record_type)
-    return {section.name_of(it): (page, it) for page, it in records if section.is_in_use(world, page, it)}
+    records = world.config.pages_of(section.record_type).items()
+    return {name_of(it): (page, it) for page, it in records if section.is_in_use(world, page, it)}
 
 
-def plan(file: File, world: World, marks: dict[str, Mark]) -> list[Change]:
-    """Return the changes in the order of their writes. `marks` is by page. Raises BadValue.
-
-    This gives `world` the domains as they will be.
-    """
-    changes: list[Change] = []
-    world.config = world.config.changed(domains=_with_names_freed(file, world.config))
+def wanted_changes(file: File, world: FileWorld) -> list[Change]:
+    """Return a change for each table of a file, and for each record that it has dropped. Raises BadValue."""
+    before, changes = world.config, list[Change]()
     for section in SECTIONS.values():
-        current, declared = records_in_use(world, section), set[str]()
+        current, declared = records_in_use(world, section), dict[str, Change]()
         taken = {page for page, _ in current.values()}
         for entry in (it for it in file.entries if it.section is section):
             with blaming(*entry.place):
-                change = _declared(file.name, entry, world, current, marks, taken)
-                if change.name in declared:
-                    raise BadValue(f"the file declares the {section.subject} {change.name} twice; remove one")
-            declared.add(change.name)
+                change = _declared(file.name, entry, world, current, taken)
+                if declared.setdefault(name_of(change.new), change) is not change:
+                    raise BadValue(f"the file declares the {_label(change)} twice; remove one")
             taken.add(change.page)
-            if change.action != "mark" or change.mark != marks.get(change.page):
-                changes.append(change)
+        changes += declared.values()
         for name, (page, old) in current.items():
-            mark = marks.get(page, Mark())
-            if name not in declared and (mark.file == file.name or _loses_domain(old, changes)):
+            if name not in declared and (mark := before.stored(page).mark).file == file.name:
                 new = section.removed(world, old)
                 # The mark of a revoked key tells its secret from a new one.
-                mark = mark if removal_time(new) else Mark()
-                changes.append(Change("remove", section, name, page, old, new, mark, {}))
-    return sorted(changes, key=lambda it: it.order)
-
-
-def _with_names_freed(file: File, config: ClusterConfig) -> dict[str, Domain]:
-    """Return the domains without the host names that the file drops, so that it can give them to others."""
-    domains = {
-        host: it for host, it in config.domains.items() if config.declared_by(page_of(it)) != file.name
-    }
-    for entry in (it for it in file.entries if it.section.record_type is Domain):
-        with blaming(*entry.place):
-            if old := config.domains.get(checked_host(entry.name)):
-                kept = set(map(checked_host, entry.values.get("aliases", ())))
-                domains[old.host] = replace(old, aliases=tuple(it for it in old.aliases if it in kept))
-    return domains
-
-
-def _loses_domain(record: object, changes: list[Change]) -> bool:
-    """Return True for a proxy that ends with its domain, or that would return with a domain that is added."""
-    return isinstance(record, Proxy) and any(
-        it.name == record.host and isinstance(it.new, Domain) and it.action in ("add", "remove")
-        for it in changes
-    )
+                changes.append(Change(REMOVE, page, old, new, mark=mark if removal_time(new) else Mark()))
+        if section.record_type is Domain:
+            world = replace(world, config=before.with_records(*(it.new for it in changes)))
+    return changes + list(_error_pages(before, world, changes))
 
 
 def _declared(
-    file_name: str, entry: Entry, world: World, current: dict[str, tuple[str, Any]], marks: dict[str, Mark],
-    taken: set[str],
-) -> Change:  # fmt: skip
+    file_name: str, entry: Entry, world: FileWorld, current: dict[str, tuple[str, Any]], taken: set[str]
+) -> Change:
     section = entry.section
     blank = section.blank(world, entry.name, entry.values)
-    name = section.name_of(blank)
-    page, old = current.get(name) or (section.page_for(blank, taken), None)
-    before = marks.get(page, Mark()) if old else Mark()
+    page, old = current.get(name_of(blank)) or (section.page_for(blank, taken), None)
+    before = world.config.stored(page).mark if old else Mark()
     values = dict.fromkeys(before.keys) | entry.values
-    new = section.wanted(world, blank, old or blank, values)
+    new = section.wanted(world, blank, old or section.start(world, blank), values)
+    variables = _checked_variables(world, section.variables(values), before)
     secret, digest = section.secret(world, values), b"" if "hash" in values else before.secret
     if secret:
-        digest = hash_password(secret, world.status.cluster + page.encode())[:12]
+        digest = hash_password(secret, world.status.cluster + page.encode())[:_DIGEST_BYTES]
     elif section.needs_secret and not old and "hash" not in values:
         advice = f"set the variable {values[SECRET_ENV]}" if SECRET_ENV in values else "name its variable"
-        raise BadValue(f"the new {section.subject} needs its secret; {advice}", SECRET_ENV)
+        raise BadValue(f"the new {record_kind(page).subject} needs its secret; {advice}", SECRET_ENV)
     # Whether an alert's URL is valid depends on its other keys.
     if digest == before.secret and (new == old or not isinstance(new, Receiver)):
         secret = ""
-    action = "add" if old is None else "change" if new != old or secret else "mark"
-    if action != "mark" and isinstance(new, Proxy):
-        new = replace(new, changed_at=world.now)
-    mark = Mark(file_name, tuple(it for it in section.optional if it in entry.values), digest)
-    return Change(action, section, name, page, old, new, mark, values, entry.place, secret)
+    new = section.with_secret(world, new, values) if secret else new
+    mark = Mark(file_name, tuple(it for it in section.optional if it in entry.values), digest, variables)
+    change = Change(ADD, page, old, new, secret, section.content(world, values), mark, entry.place)
+    return change.classified(world.config)
+
+
+def _checked_variables(world: FileWorld, names: list[str], before: Mark) -> tuple[str, ...]:
+    """Return the variables for a record's mark. Only a variable that has provided the secret may be unset."""
+    # A command's record has had no variable yet, and 0.8.0 has not stored their names.
+    is_unknown = not before.file or (before.secret and not before.variables)
+    for name in () if is_unknown else names:
+        if name not in before.variables and not world.env.get(name, "").strip():
+            raise BadValue(
+                f"the variable {name} is new in this table, but is not set; set it, or correct its name"
+            )
+    return tuple(dict.fromkeys(names)) or before.variables
+
+
+def _error_pages(before: ClusterConfig, world: FileWorld, changes: list[Change]) -> Iterator[Change]:
+    """Yield the changes that store the error pages of the rules."""
+    contents = {error_page_of("", it).digest: it for it in world.error_pages.values()}
+    for domain in (it.new for it in changes if isinstance(it.new, Domain) and it.action != REMOVE):
+        for digest in contents.keys() & {it.error_page for it in domain.rules}:
+            page = error_page_of(domain.host, contents[digest])
+            yield Change.to(before, page, content=contents[digest], is_implied=True)
+
+
+def check_keeps_access(author: str, changes: list[Change]) -> None:
+    for key in (it.new for it in changes if isinstance(it.old, AccessKey) and it.old.author == author):
+        if key.revoked_at or not key.admin:
+            advice = "keep it in the file as an admin key, or apply the file with another key or on a host"
+            raise BadValue(f"this run would lock out its own access key, {key.name}; {advice}")
+
+
+def ownership_hazards(file: File, config: ClusterConfig, changes: list[Change]) -> Iterator[Hazard]:
+    """Yield the hazards of changing another file's records, and of dropping what is in use."""
+    own = (it for it in changes if it.old and (it.action == REMOVE or not it.is_implied))
+    owners = ((it, config.declared_by(it.page) or file.name) for it in own)
+    if others := [f"{_label(it)} (by {owner})" for it, owner in owners if owner != file.name]:
+        remedy = "leave them to their file"
+        yield Hazard(ErrorReason.LOSS, "another file declares these records", others, remedy, "take_over")
+    changes = [it for it in changes if it.old and it.has_effect and not it.is_implied]
+    dropped = [*_dropped_tables(file, changes), *_dropped_addresses(config, changes)]
+    if dropped:
+        yield Hazard(ErrorReason.OUTAGE, "the file no longer declares", dropped, "put them back", "prune")
+
+
+def _dropped_tables(file: File, changes: list[Change]) -> Iterator[str]:
+    """Yield the tables and the keys whose absence takes something offline, or ends a protection."""
+    given = {it.place: it.keys for it in file.entries}
+    for change in changes:
+        [section] = (it for it in SECTIONS.values() if isinstance(change.old, it.record_type))
+        if change.action == REMOVE and section.needs_prune:
+            yield _label(change)
+        elif section.lasting:
+            old, new = table_for(change.old), table_for(change.new)
+            absent = (it for it in section.lasting if it not in given.get(change.place, ()))
+            if keys := [it for it in absent if _is_in_force(it, old.get(it)) and old[it] != new.get(it)]:
+                yield f"{' and '.join(f'`{it}`' for it in keys)} of {_label(change)}"
+
+
+def _is_in_force(key: str, value: object) -> bool:
+    """Return True if the value of one of the `lasting` keys serves or protects something."""
+    return value is False if key == "allow_compliance" else value not in (None, False, "off", "suspended")
+
+
+def _dropped_addresses(config: ClusterConfig, changes: list[Change]) -> Iterator[str]:
+    """Yield the aliases, sites and proxies that a remaining domain loses, unless something replaces them."""
+    after = config.with_records(*(it.new for it in changes if it.host))
+    for host in dict.fromkeys(
+        it.host for it in changes if it.host in config.domains and it.host in after.domains
+    ):
+        old, new = config.domains[host], after.domains[host]
+        yield from (f"alias {it}" for it in old.aliases if not after.domain_of(it))
+        proxies = proxies_of(after, new)
+        if (
+            new.is_for_proxies
+            and not old.is_for_proxies
+            and not (proxies or any(it.has_action for it in new.rules))
+        ):
+            yield f"the target of domain {host}"
+        # A proxy that only gets another path, or only other upstreams, has been edited.
+        names, urls = {it.name for it in proxies}, {up.url for it in proxies for up in it.upstreams}
+        for proxy in proxies_of(config, old):
+            if proxy.name not in names and urls.isdisjoint(it.url for it in proxy.upstreams):
+                yield f"proxy {proxy.name}"
+
+
+def _label(change: Change) -> str:
+    return f"{record_kind(change.page).subject} {name_of(change.new or change.old)}"

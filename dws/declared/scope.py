@@ -7,17 +7,18 @@ before the plan, because even an empty plan would tell the key about another dom
 from collections.abc import Collection, Iterator
 
 from dws.access.policy import Action, FrontEnd, Principal, decide
+from dws.config.change import Change
+from dws.config.tables import blaming
 from dws.declared.file import File
-from dws.declared.plan import Change
-from dws.declared.tables import blaming
 from dws.errors import NotAllowed
 from dws.routing.rules import parse_login
 from dws.sdk.calls import ClientCalls
 from dws.sdk.publication import files_published_by
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix
-from dws.tenancy.records import AccessKey, Domain, Rule, page_of
+from dws.tenancy.records import AccessKey, Domain, Proxy, Rule, page_of
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
+from dws.tenancy.records.proxies import HIDDEN
 from dws.tenancy.upstreams import parse_target
 from dws.tenancy.validation import checked_host
 
@@ -38,6 +39,15 @@ class Scope:
                 raise self._refusal(f"declare {entry.section.key}", "move them to an admin's file")
             with blaming(*entry.place):
                 hosts = list(map(checked_host, (entry.name, *entry.values.get("aliases", ()))))
+            rules = entry.values.get("rules", ())
+            if any(
+                it != HIDDEN
+                for rule in rules
+                for it in (*rule.secret_headers.values(), rule.error_page or HIDDEN)
+            ):
+                raise self._refusal(
+                    "set an error page or a secret header", "an admin can use `dws proxy set`"
+                )
             for host in hosts:
                 owner = self._config.domains_by_name.get(host)
                 if not self.is_own(host):
@@ -47,10 +57,12 @@ class Scope:
 
     async def check_changes(self, client: ClientCalls, changes: list[Change]) -> None:
         """Refuse a plan that goes beyond the key's folders and upstreams, or lifts an admin's guard."""
-        for change in (it for it in changes if it.action != "mark"):
+        for change in (it for it in changes if it.has_effect):
+            if isinstance(change.new, Proxy) and change.new.removed_at:
+                raise self._refusal(f"remove the proxy {change.new.name}")
             if not isinstance(change.new, Domain):
-                raise self._refusal(f"remove the {change.section.subject} {change.name}")
-            old, new = change.old or Domain(change.name, is_for_proxies=True), change.new
+                continue  # an admin's proxy keeps its requests, or an error page ends with its rule
+            old, new = change.old or Domain(change.host, is_for_proxies=True), change.new
             if old.is_for_previews or new.is_for_previews:
                 raise self._refusal(f"configure {new.host} as a domain for the previews of all sites")
             is_moved = bool(new.removed_at) or old.target != new.target
@@ -92,6 +104,9 @@ class Scope:
                 raise self._refusal(f"choose the host of {up.url}", "an admin must apply its first rule")
         if rule.no_password and self._foreign_passwords(password_prefix(domain, "")):
             raise self._refusal(f"exempt {domain.host}{rule.path} from an admin's password")
+
+    def may_drop(self, change: Change) -> bool:
+        return isinstance(change.new, Domain) and self.is_own(change.host)
 
     def is_own(self, host: str) -> bool:
         return self._key.may_apply(host) and (host != CONSOLE_DOMAIN or host in self._key.domains)

@@ -47,7 +47,8 @@ async def review_domains(
 
     `release` is as in `follow_domain`. It is None for a preview, which leaves the live files as they are.
     """
-    config, hazards = await client.internal.config(), []
+    config = before = await client.internal.config()
+    hazards = []
     for domain in domains:
         passwords, lost = await follow_domain(client, config, domain, release=release)
         hazards += lost
@@ -56,7 +57,7 @@ async def review_domains(
         hazards += rule_hazards(config, after, domain.host)
         config = after
     # All of them serve the same files.
-    return hazards + await domain_hazards(client, domains[0], is_deploying=release is not None)
+    return hazards + await domain_hazards(client, before, domains[0], is_deploying=release is not None)
 
 
 def prepare_domains(client: Client, site: str, *, dry_run: bool = False) -> bool:

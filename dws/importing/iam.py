@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from dws.access.policy import FrontEnd, Principal, has_ended
+from dws.config.review import sealed_key, sealing_key
 from dws.errors import BadName, BadRequest, Conflict
 from dws.importing.iam_export import Account, Export, Rights, literal_start, scope_of
 from dws.importing.omissions import Omission, OnOmission
@@ -21,7 +22,7 @@ from dws.protocol.messages import ABSENT
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
-from dws.sdk.config_calls import ConfigCalls, sealed_credentials
+from dws.sdk.config_calls import ConfigCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import hash_password
@@ -416,7 +417,7 @@ class KeyImport:
 
         `locked` names the buckets that will have Object Lock by then.
         """
-        self._client.internal.run(sealed_credentials, None)
+        self._client.internal.run(sealing_key)
         return _summary(list(self._changes(locked)))
 
     def apply(self) -> KeyChanges:
@@ -463,8 +464,7 @@ class KeyImport:
 async def _store(calls: ConfigCalls, change: _Change) -> None:
     account, key = change.account, change.after
     if not key.sealed_secret:
-        _, _, sealed, sealed_for = await sealed_credentials(calls, (account.id, account.secret))
-        key = replace(key, sealed_secret=sealed, sealed_for=sealed_for)
+        key = await sealed_key(calls, key, account.secret)
     fingerprint = {_FINGERPRINT: _fingerprint(account, key)}
     action = "access-key set" if change.before else "access-key create"
     write = RecordWrite(page_of(key), key, extra_of(key) | fingerprint, change.version)

@@ -12,11 +12,19 @@ from msgspec.structs import replace
 
 from dws.protocol.addresses import url_path
 from dws.routing.rules import address_of, login_of, proxy_of
-from dws.routing.validation import MAINTENANCE_STATUS, takes_all
+from dws.routing.validation import MAINTENANCE_STATUS, PROXY_KEYS, takes_all
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.proxies import hosts_of, upstream_texts
 from dws.tenancy.records import Domain, Proxy, Rule, page_of
 
 _FIRST_ERROR_STATUS: Final = 400
+_HEADER_KEYS: Final = (
+    "request_headers",
+    "remove_request_headers",
+    "response_headers",
+    "remove_response_headers",
+)
+_OF_PROXY: Final = ("proxy", "upstreams", "sealed_headers", *PROXY_KEYS, *_HEADER_KEYS)
 
 
 def as_rule(proxy: Proxy) -> Rule:
@@ -115,6 +123,45 @@ def with_rule_headers(config: ClusterConfig, proxy: Proxy) -> Proxy:
     request = proxy.request_headers | rule.request_headers | dict.fromkeys(rule.remove_request_headers)
     response = rule.response_headers | dict.fromkeys(rule.remove_response_headers)
     return replace(proxy, request_headers=request, response_headers=response)
+
+
+def with_proxy(rule: Rule, proxy: Proxy) -> Rule:
+    """Return a rule with the settings of its changed proxy. This reverses `with_rule_headers`."""
+    request = {name: it for name, it in proxy.request_headers.items() if it is not None}
+    plain = {name: it for name, it in request.items() if rule.request_headers.get(name) == it}
+    old = proxy_of(proxy.host, 0, rule)
+    return replace(
+        rule,
+        proxy=rule.proxy if upstream_texts(proxy) == upstream_texts(old) else tuple(upstream_texts(proxy)),
+        upstreams=proxy.upstreams,
+        on=hosts_of(proxy) if rule.on else (),
+        health=rule.health if proxy.health_path == old.health_path else proxy.health_path,
+        health_body=proxy.health_body,
+        strip_prefix=proxy.strip_prefix,
+        timeout=rule.timeout if proxy.timeout_s == old.timeout_s else proxy.timeout_s,
+        compress=proxy.compress,
+        max_body=rule.max_body if proxy.body_max_bytes == old.body_max_bytes else proxy.body_max_bytes or "",
+        verify_tls=proxy.verify_tls,
+        tls_name=proxy.tls_name,
+        hash_by=proxy.hash_by,
+        error_page=proxy.error_digest,
+        request_headers=plain,
+        secret_headers={name: it for name, it in request.items() if name not in plain},
+        sealed_headers=proxy.sealed_headers,
+        remove_request_headers=tuple(name for name in proxy.request_headers if name not in request),
+        response_headers={name: it for name, it in proxy.response_headers.items() if it is not None},
+        remove_response_headers=tuple(name for name, it in proxy.response_headers.items() if it is None),
+    )
+
+
+def without_proxy(rule: Rule) -> Rule | None:
+    """Return a rule without its proxy and that proxy's headers, or None if it has no guard that remains."""
+    if not rule.proxy:
+        return rule
+    if not (rule.has_guard or rule.no_password):
+        return None
+    defaults = {it: getattr(Rule(), it) for it in _OF_PROXY}
+    return replace(rule, **defaults, on=rule.on if rule.forward_auth else ())
 
 
 def unreachable(config: ClusterConfig, domain: Domain) -> Iterator[tuple[Proxy, int]]:

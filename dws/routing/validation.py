@@ -19,7 +19,6 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import checked_hashes, overlap
 from dws.tenancy.proxies import (
     TIMEOUT_MAX_S,
-    check_names_free,
     checked_headers,
     checked_health_path,
     checked_proxy,
@@ -28,7 +27,7 @@ from dws.tenancy.proxies import (
 )
 from dws.tenancy.records import Domain, ProxyUpstream, Rule
 from dws.tenancy.records.domains import ALIASES_MAX, CONSOLE_DOMAIN, OFF, split_domain
-from dws.tenancy.validation import checked_host, checked_source
+from dws.tenancy.validation import check_hsts, checked_host, checked_source
 
 RULES_MAX: Final = 1_000
 #: A maintenance page hides the other rules and the files only for a while.
@@ -42,7 +41,7 @@ _METHODS: Final = (
 _DEFAULTS: Final = Rule()
 _MATCHERS: Final = ("path", "except_paths", "methods", "match_headers")
 _ACTIONS: Final = ("respond", "redirect", "proxy")
-_PROXY_KEYS: Final = (
+PROXY_KEYS: Final = (
     "health", "health_body", "strip_prefix", "timeout", "compress", "max_body", "verify_tls", "tls_name",
     "hash_by", "secret_headers", "error_page",
 )  # fmt: skip
@@ -50,7 +49,7 @@ _PROXY_KEYS: Final = (
 _NEEDS: Final = {
     "body": ("respond",), "status": ("redirect", "block"), "copy_headers": ("forward_auth",),
     "sign_in": ("forward_auth",),
-    "on": ("proxy", "forward_auth"), **dict.fromkeys(_PROXY_KEYS, ("proxy",)),
+    "on": ("proxy", "forward_auth"), **dict.fromkeys(PROXY_KEYS, ("proxy",)),
 }  # fmt: skip
 
 
@@ -164,7 +163,7 @@ def _check_redirect(rule: Rule) -> None:
 
 
 def _checked_response_headers(headers: Mapping[str, str | None]) -> dict[str, str | None]:
-    checked = checked_headers(headers, has_placeholders=True)
+    checked = checked_headers(headers)
     for name in checked.keys() & {"content-range", "content-encoding", *SERVER_HEADERS} - _CHANGEABLE:
         raise ValueError(f"the header {name} is controlled by the server; leave it out")
     return checked
@@ -226,8 +225,8 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
     "health": checked_health_path,
     "timeout": _check_timeout,
     "max_body": _check_size,
-    "request_headers": lambda it: checked_headers(it, has_placeholders=True),
-    "secret_headers": lambda it: checked_headers(it, has_placeholders=True),
+    "request_headers": checked_headers,
+    "secret_headers": checked_headers,
     "remove_request_headers": _checked_removals,
     "response_headers": _checked_response_headers,
     "allow": _check_networks,
@@ -301,6 +300,7 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
         raise BadRequest(f"{CONSOLE_DOMAIN} stands for the console, so it can have only rules with guards")
     if domain.host == CONSOLE_DOMAIN and any(it.passwords for it in domain.rules):
         raise BadRequest("the console needs the Authorization header itself; use `allow` or `forward_auth`")
+    check_hsts(domain.hsts_s or 0)
     _check_certificate(domain := replace(domain, certificate=checked_source(domain.certificate)))
     old = config.domains.get(domain.host)
     rules = tuple(
@@ -309,7 +309,6 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
     )
     domain = replace(domain, aliases=aliases, rules=rules)
     if domain != old:
-        check_names_free(config, domain)
         split_domain(domain)
     return domain
 
@@ -325,6 +324,8 @@ def _check_certificate(domain: Domain) -> None:
 
 def _with_hosts(host: str, index: int, rule: Rule, earlier: Sequence[Rule], ids: Mapping[str, str]) -> Rule:
     """Return a rule with the hosts of its upstreams. A known upstream keeps its host, even if it is down."""
+
+    earlier = [rule] if rule in earlier else earlier
 
     def assigned(addresses: Sequence[str]) -> tuple[ProxyUpstream, ...]:
         parsed, alike = checked_upstreams(addresses, host), (it for it in earlier if it.on == rule.on)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from dws.errors import NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ABSENT, DEAD, Versions, View
+from dws.protocol.messages import DEAD, Versions, View
 from dws.protocol.names import FORMER_APPS, RESERVATIONS_PREFIX, reservation_name
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
@@ -42,14 +42,12 @@ async def back_in_use(client: ClientCalls, bucket: Bucket, version: int, *, by_o
     if not bucket.removed_at:
         return bucket
     if by_owner:
-        await reopen_apps(client, bucket.name, version)
         return bucket.reopened()
     newest, has_pages, folder = version, False, f"/{bucket.name}/"
     async for reply in versions_of(client, Versions(folder, View.ALL, LIST_MAX_ENTRIES)):
         for page in reply.versions:
             if page.revision.is_current and page.version < version:
                 if page.revision.earlier:
-                    await reopen_apps(client, bucket.name, version)
                     return bucket.reopened()
                 raise Refused(
                     f"{folder} holds files of the removed bucket of this name; remove them with `dws rm -r"
@@ -61,8 +59,8 @@ async def back_in_use(client: ClientCalls, bucket: Bucket, version: int, *, by_o
     return replace(bucket, removed_at=0.0, lineage=Lineage(identity, bucket.identity))
 
 
-async def closing_apps(client: ClientCalls, bucket: str) -> list[tuple[AppGroups, int]]:
-    """Return the records that close a bucket's app prefixes, each with the version that it replaces.
+async def closing_apps(client: ClientCalls, bucket: str) -> list[AppGroups]:
+    """Return the records that close a bucket's app prefixes.
 
     Raises Refused if one of its apps is running or has groups.
     """
@@ -75,16 +73,7 @@ async def closing_apps(client: ClientCalls, bucket: str) -> list[tuple[AppGroups
         prefixes.update(
             f"/{it.name.removeprefix(start)}/" for it in await client.internal.records(start + bucket)
         )
-    versions = {app.prefix: version for app, version in stored.items()}
-    own = sorted(it for it in prefixes - closed if it.startswith(folder))
-    return [(closed_prefix(it), versions.get(it, ABSENT)) for it in own]
-
-
-async def reopen_apps(client: ClientCalls, bucket: str, removal_version: int, by: str = "") -> None:
-    """Open the app prefixes that one removal has closed. Those of earlier buckets of the name stay closed."""
-    for app, version in (await _app_records(client, bucket)).items():
-        if is_closed(app) and version == removal_version:
-            await allow_app(client, app.prefix, by)
+    return [closed_prefix(it) for it in sorted(prefixes - closed) if it.startswith(folder)]
 
 
 async def allow_app(client: ClientCalls, prefix: str, by: str = "") -> None:

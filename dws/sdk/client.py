@@ -285,6 +285,7 @@ class Client(ClientState, ReconnectsAfterFork):
     domains = _lazy(lambda calls: calls.domains)
     add_proxy = _lazy(lambda calls: calls.add_proxy)
     set_proxy = _lazy(lambda calls: calls.set_proxy)
+    move_proxies = _lazy(lambda calls: calls.move_proxies)
     remove_proxy = _lazy(lambda calls: calls.remove_proxy)
     proxies = _lazy(lambda calls: calls.proxies)
     set_password = _lazy(lambda calls: calls.set_password)

@@ -129,6 +129,9 @@ async def _addressed_passwords(
     """
     changes: list[SitePassword] = []
     for (prefix, previews), setting in config.passwords.items():
+        # Parsing a host name is slow, and most prefixes are no address.
+        if (name := top_folder(prefix)).isascii() and name.lower().rstrip(".") not in config.domains_by_name:
+            continue
         host, path = host_and_path(prefix[1:], config)
         target = served_prefix(config, host, path)
         if not (target and setting.users) or (target, previews) in config.passwords:
@@ -165,10 +168,13 @@ async def follow_domain(
         proxy_path: The path of the first proxy, if the new domain has no folder.
         release: The names that a deploy is about to publish in that folder, with its rule files' content.
     """
-    old, _ = await client.internal.setting(page_of(new), Domain)
-    config = config.changed(domains={**config.domains, new.host: new})
+    if not isinstance(old := config.records.get(page_of(new)), Domain) and not config.passwords:
+        return [], []
+    config = config.with_records(new)
     changes = await _addressed_passwords(client, config, "" if new.prefix else new.host)
-    if not (old and all(it.prefix or it.is_for_proxies for it in (old, new))) or old.prefix == new.prefix:
+    if not isinstance(old, Domain) or old.prefix == new.prefix:
+        return changes, []
+    if not all(it.prefix or it.is_for_proxies for it in (old, new)):
         return changes, []
     if config.buckets.get(top_folder(old.prefix), DEFAULTS).removed_at:
         return changes, []

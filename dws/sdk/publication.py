@@ -24,6 +24,7 @@ from dws.protocol.messages import List, Record
 from dws.protocol.names import FILES, folders_above, site_of
 from dws.protocol.releases import File, blob_name
 from dws.protocol.urls import is_rules_file
+from dws.routing.proxies import as_rule
 from dws.routing.review import bypass_hazards, serves_file
 from dws.routing.table import Backend, RouteTable, compile_table
 from dws.routing.validation import MAINTENANCE_STATUS, takes_all
@@ -35,7 +36,7 @@ from dws.sdk.paging import Pager
 from dws.sdk.stored_guards import GuardReader
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.passwords import password_prefix
-from dws.tenancy.records import ROOT, Bucket, Domain, Proxy
+from dws.tenancy.records import ROOT, Bucket, Domain, Rule
 
 FILES_MAX: Final = 100_000
 #: The download for one search. The start of a large file costs a whole chunk.
@@ -182,9 +183,11 @@ async def files_published_by(
     return await client.internal.runner.offload(compare)
 
 
-async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: bool = False) -> list[Hazard]:
+async def domain_hazards(
+    client: ClientCalls, config: ClusterConfig, domain: Domain, *, is_deploying: bool = False
+) -> list[Hazard]:
     """Return what a domain would publish apart from a site. See `files_published_by`."""
-    config, prefix = await client.internal.config(), domain.prefix
+    prefix = domain.prefix
     if not prefix or setting_for(config, prefix) or is_public(config, prefix + _LATER_FILE):
         return []
     found = await files_published_by(client, config, domain, is_deploying=is_deploying)
@@ -210,14 +213,15 @@ async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: b
 
 
 async def bucket_hazards(
-    client: ClientCalls, old: Bucket | None, bucket: Bucket, *, opens: bool
+    client: ClientCalls, before: ClusterConfig, bucket: Bucket, *, opens: bool
 ) -> list[Hazard]:
     """Return the side effects of a bucket's new settings. `opens` means that it becomes public or no site."""
+    old = before.buckets.get(bucket.name)
     # A domain for `/` serves only the folders that have no quota or history of their own.
     affects_root_domain = bucket.public is None and bucket.is_managed != (old or DEFAULTS).is_managed
     if not (opens or affects_root_domain):
         return []
-    before, prefix = await client.internal.config(), ROOT if bucket.name == ROOT else f"/{bucket.name}/"
+    prefix = ROOT if bucket.name == ROOT else f"/{bucket.name}/"
     after = before.changed(buckets={**before.buckets, bucket.name: bucket})
     was_public, will_be_public = (is_public(it, prefix + _LATER_FILE) for it in (before, after))
     if bucket.public is None and (old or DEFAULTS).public is None and was_public != will_be_public:
@@ -277,36 +281,19 @@ async def root_proxy_hazards(client: ClientCalls, config: ClusterConfig, domain:
     return [exposure(text, "first upgrade all hosts")]
 
 
-async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazard]:
-    """Return a hazard if the site would serve private files in the place of a proxy."""
-    config = await client.internal.config()
-    domain = config.domains.get(proxy.host)
-    # A proxy at a site's root hides no file.
-    if not (domain and domain.prefix and proxy.path):
+async def uncovering_hazards(
+    client: ClientCalls, before: ClusterConfig, after: ClusterConfig, host: str
+) -> list[Hazard]:
+    """Return a hazard if a domain would serve private files in the place of one of its rules or proxies."""
+    old, domain = before.domains.get(host), after.domains.get(host)
+    if not (old and domain and old.prefix and old.prefix == domain.prefix):
         return []
-    others = [it for it in config.proxies.get(proxy.host, ()) if it.path != proxy.path]
-    after = config.changed(proxies=config.proxies | {proxy.host: others})
-    return await _uncovering_hazards(client, config, after, domain, proxy.path, "the proxy")
-
-
-async def action_removal_hazards(client: ClientCalls, config: ClusterConfig, new: Domain) -> list[Hazard]:
-    """Return a hazard if a domain would serve private files in the place of one of its present rules."""
-    old = config.domains.get(new.host)
-    if not (old and old.prefix and old.prefix == new.prefix):
-        return []
-    actions = [it for it in new.rules if it.has_action and it.respond != MAINTENANCE_STATUS]
-    ended = (it for it in old.rules if it.has_action and it not in actions)
+    actions = [it for it in _covering_rules(after, domain) if it.respond != MAINTENANCE_STATUS]
+    ended = (it for it in _covering_rules(before, old) if it not in actions)
     folders = [Pattern(it.path).folder for it in ended if not any(takes_all(each, it) for each in actions)]
     if not folders:
         return []
-    after = config.changed(domains=config.domains | {new.host: new})
     path = commonpath([f"{it}/" for it in folders]).rstrip("/")
-    return await _uncovering_hazards(client, config, after, new, path, "a rule")
-
-
-async def _uncovering_hazards(
-    client: ClientCalls, before: ClusterConfig, after: ClusterConfig, domain: Domain, path: str, cover: str
-) -> list[Hazard]:
     served = await served_files(client, prefix := password_prefix(domain, path))
     # The files of a release are meant for visitors.
     stored = (it for it in served.files if served.is_stored(it))
@@ -314,11 +301,17 @@ async def _uncovering_hazards(
     # Only one configuration's compiled rules are cached, so each gets a pass of its own.
     private = [it for it in private if not serves_file(before, domain, it)]
     private = [it for it in private if serves_file(after, domain, it)]
-    text = f"without {cover}, {domain.host} would publish the private files at its path"
+    text = f"without the rule or the proxy, {domain.host} would publish the private files at its path"
     hazards = [exposure(text, "move or remove them first", unusual_first(private))] if private else []
     files = ((it, served.files[it]) for it in private)
     secrets = await secret_hazards_among(client, prefix, files, unlisted=served.unlisted if private else "")
     return hazards + [it._replace(remedy="move or remove these files first", option="") for it in secrets]
+
+
+def _covering_rules(config: ClusterConfig, domain: Domain) -> list[Rule]:
+    """Return a rule for each action that hides a site's files. A proxy behind the site hides none."""
+    proxies = (as_rule(it) for it in config.proxies.get(domain.host, ()) if it.path)
+    return [*(it for it in domain.rules if it.has_action), *proxies]
 
 
 async def released_prefix_hazards(

@@ -94,14 +94,16 @@ class Stored(Struct, frozen=True, gc=False):
     version: int = ABSENT
     checksum: int = 0
     modified: float = 0.0
-    has_content: bool = False
+    size_bytes: int = 0
+    digest: bytes = b""
     required: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, page: Record) -> "Stored":
         setting, extra, checksum = setting_of(page), page.extra, checksum_of(page.name, page.version)
         required = required_prefixes(extra) if setting is None else ()
-        return cls(setting, mark_in(extra), page.version, checksum, page.modified, page.size > 0, required)
+        mark = mark_in(extra)
+        return cls(setting, mark, page.version, checksum, page.modified, page.size, page.digest, required)
 
 
 _NO_PAGE: Final = Stored(None)

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from dws.errors import BadName, BadRequest, Refused
 from dws.primitives.units import period_text
 from dws.protocol.addresses import is_valid_ip, url_path
-from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, MIB, PROXIES_MAX, UPSTREAMS_MAX
+from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, MIB, UPSTREAMS_MAX
 from dws.protocol.messages import ALIVE, ClusterStatus
-from dws.protocol.names import setting_error
+from dws.protocol.names import checked_site, setting_error
 from dws.protocol.urls import normalize_path
 from dws.tenancy.app_groups import checked_hash_by
 from dws.tenancy.config import ClusterConfig, top_folder
@@ -25,7 +25,7 @@ from dws.tenancy.records import DOCUMENT, DOMAINS, Domain, Proxy, ProxyUpstream,
 from dws.tenancy.records.proxies import domain_scope
 from dws.tenancy.redirects import HOPS_MAX
 from dws.tenancy.upstreams import Upstream, parse_target, why_forbidden
-from dws.tenancy.validation import checked_host
+from dws.tenancy.validation import checked_host, checked_prefixes
 from patterns.address import is_ipv6
 
 HeaderRules = Mapping[str, str | None]
@@ -109,6 +109,12 @@ def _checked_hash_by(text: str, upstreams: Sequence[ProxyUpstream]) -> str:
         raise BadRequest(f"invalid --hash-by: {error}; {BY_ADDRESS} is the visitor's address") from None
 
 
+def hosts_of(proxy: Proxy) -> tuple[str, ...]:
+    """Return the names of the hosts that each run all of a proxy's upstreams, or none if they differ."""
+    hosts, urls = {it.host_name for it in proxy.upstreams}, {it.url for it in proxy.upstreams}
+    return tuple(sorted(hosts)) if all(hosts) and len(hosts) * len(urls) == len(proxy.upstreams) else ()
+
+
 def upstream_texts(proxy: Proxy) -> list[str]:
     """Return a proxy's upstreams as people write them, without their hosts."""
     urls = (f"{it.group}={it.url}" if it.group else it.url for it in proxy.upstreams)
@@ -134,7 +140,7 @@ def checked_health_path(text: str) -> str:
     return quote(f"/{path.removeprefix('/')}", safe="/?%:@!$&'()*+,;=")
 
 
-def checked_headers(rules: HeaderRules, *, has_placeholders: bool = False) -> dict[str, str | None]:
+def checked_headers(rules: HeaderRules) -> dict[str, str | None]:
     """Return header rules by lower-case name. The errors never quote a value, which may be a secret."""
     checked: dict[str, str | None] = {}
     for given, value in rules.items():
@@ -144,14 +150,9 @@ def checked_headers(rules: HeaderRules, *, has_placeholders: bool = False) -> di
             raise BadRequest(f"the header {name} cannot be changed: dws manages it for each connection")
         if value and not (value.isascii() and value.isprintable()):
             raise BadRequest(f"the value of the header {name} must be one line of ASCII text")
-        if value and has_placeholders and set(_CADDY_PLACEHOLDER.findall(value)).difference(PLACEHOLDERS):
-            known = ", ".join(PLACEHOLDERS)
+        if value and set(_CADDY_PLACEHOLDER.findall(value)).difference(PLACEHOLDERS):
+            known = f"{', '.join(PLACEHOLDERS)}. X-Real-IP and the X-Forwarded headers are set already"
             raise BadRequest(f"the value of the header {name} has an unknown placeholder; use one of {known}")
-        if value and not has_placeholders and _CADDY_PLACEHOLDER.search(value):
-            raise BadRequest(
-                f"the value of the header {name} has a placeholder in braces, which dws does not expand;"
-                " X-Real-IP, X-Forwarded-For, X-Forwarded-Host and X-Forwarded-Proto are set already"
-            )
         checked[name] = value and value.strip()
     return checked
 
@@ -229,7 +230,6 @@ def pinned(
     Without `on`, an upstream that is in `earlier` keeps its hosts. Of the others, only a local address
     belongs to a host: to the hosts of `earlier`, or else to `default`, or else to the only host.
     """
-    hosts = f"the hosts are {', '.join(sorted(ids))}" if ids else "this cluster has none, so leave out --on"
     found: list[ProxyUpstream] = []
     for upstream in upstreams:
         kept = [it for it in earlier if it.url == upstream.url]
@@ -242,11 +242,22 @@ def pinned(
         names = _listed(on) or (([default] if default else list(ids)) if upstream.is_local else [])
         if len(names) > 1 and not on:
             advice = "say where the application runs with --on HOST"
-            raise Refused(f"{upstream.url} means something else on each host, so {advice}; {hosts}")
-        if unknown := [name for name in names if name not in ids]:
-            raise Refused(f"there is no host named {unknown[0][:80]!r} with a gateway; {hosts}")
-        found += (ProxyUpstream(upstream.url, ids.get(it, ""), it, upstream.group) for it in names or [""])
+            raise Refused(
+                f"{upstream.url} means something else on each host, so {advice}; {_hosts_text(ids)}"
+            )
+        found += [ProxyUpstream(upstream.url, id_of_host(ids, it), it, upstream.group) for it in names]
+        found += [] if names else [ProxyUpstream(upstream.url, group=upstream.group)]
     return tuple(found)
+
+
+def id_of_host(ids: Mapping[str, str], name: str) -> str:
+    if name not in ids:
+        raise Refused(f"there is no host named {name[:80]!r} with a gateway; {_hosts_text(ids)}")
+    return ids[name]
+
+
+def _hosts_text(ids: Mapping[str, str]) -> str:
+    return f"the hosts are {', '.join(sorted(ids))}" if ids else "this cluster has none, so leave out --on"
 
 
 def _listed(texts: Sequence[str]) -> Sequence[str]:
@@ -280,30 +291,26 @@ def describe_options(proxy: Proxy) -> list[str]:
     ]
 
 
-def check_names_free(config: ClusterConfig, domain: Domain) -> None:
-    """Raise Refused if the host name or an alias of a domain belongs to another domain."""
-    for name in (domain.host, *domain.aliases):
-        other = config.domains_by_name.get(name, domain)
-        if other.host not in (domain.host, name):
+def check_names_free(owners: Mapping[str, Domain], domain: Domain) -> None:
+    """Raise Refused if the host name or an alias of a domain belongs to another one. `owners` is by name."""
+    for name in domain.names:
+        if (other := owners.get(name, domain)).host == domain.host:
+            continue
+        if other.host != name:
             raise Refused(f"{name} is an alias of {other.host}; use that name, or first remove the alias")
-        if name != domain.host and name in config.domains:
-            advice = f"first run `dws domain rm {shlex.quote(name)}`"
-            raise Refused(f"{name} cannot be an alias, because it is a domain; {advice}")
+        advice = f"first run `dws domain rm {shlex.quote(name)}`"
+        raise Refused(f"{name} cannot be an alias, because it is a domain; {advice}")
 
 
 def domain_for(config: ClusterConfig, proxy: Proxy) -> Domain:
     """Return the domain record for a new proxy. Raises Refused if the domain cannot take the proxy."""
-    if (count := sum(map(len, config.proxies.values()))) >= PROXIES_MAX:
-        raise Refused(
-            f"the cluster has {count} proxies (limit: {PROXIES_MAX}); remove one with `dws proxy rm`"
-        )
-    check_names_free(config, Domain(proxy.host))
     host, domain = shlex.quote(proxy.host), config.domain_of(proxy.host)
     if domain and domain.host == proxy.host:
         if domain.is_for_proxies or domain.prefix:
             return domain
         advice = f"to replace it, first run `dws domain rm {host}`"
         raise Refused(f"the domain {proxy.host} already leads to {domain.target}; {advice}")
+    check_names_free(config.domains_by_name, Domain(proxy.host))
     if domain and proxy.path and (domain.prefix or domain.is_for_proxies):
         to = f"--to {shlex.quote(domain.prefix)}"
         command = f"domain add {host} {to}" if domain.prefix else f"proxy add {host} UPSTREAM"
@@ -312,6 +319,13 @@ def domain_for(config: ClusterConfig, proxy: Proxy) -> Domain:
             f" first give it a domain of its own with `dws {command}`"
         )
     return Domain(proxy.host, created_at=proxy.created_at, is_for_proxies=True)
+
+
+def domain_prefix(host: str, to: str) -> str:
+    """Return the prefix of the folder that a domain is to serve. Raises BadName."""
+    check_no_upstream(host, to)
+    [prefix] = checked_prefixes([to])
+    return f"{checked_site(prefix)}/"
 
 
 def check_no_upstream(host: str, prefix: str) -> None:

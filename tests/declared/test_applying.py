@@ -13,7 +13,7 @@ import pytest
 
 import dws
 from dws.cli import exits
-from dws.declared import applying
+from dws.config import changing
 from dws.declared.file import read_file
 from dws.routing.validation import checked_rules
 from dws.tenancy.records import Rule
@@ -254,7 +254,7 @@ class Killed(BaseException):
 
 def test_random_files_with_kills_expose_nothing_and_end_as_declared(file, seed, monkeypatch, is_release_run):
     """Each site of the model is absent, or has some guard and a status with which one rule answers."""
-    admin, random, write = file.cluster.admin, Random(seed), applying.write_records
+    admin, random, write = file.cluster.admin, Random(seed), changing.write_records
     admin.create_bucket(file.name)
     admin.put({f"/{file.name}/{site}/index.html": b"home" for site in "abc"})
     guards = {"open": 200, "password": 401, "rule": 403}
@@ -285,14 +285,14 @@ def test_random_files_with_kills_expose_nothing_and_end_as_declared(file, seed, 
             raise Killed
         await write(*arguments)
 
-    monkeypatch.setattr(applying, "_BATCH_PAGES", 1)
+    monkeypatch.setattr(changing, "_BATCH_PAGES", 1)
     before = {}
     for _ in range(40 if is_release_run else 6):
         sites = random.sample("abc", random.randint(0, 3))
         model = {it: (random.choice(list(guards)), random.randint(200, 203)) for it in sites}
         wanted = {site: (guards[guard], number) for site, (guard, number) in model.items()}
         with monkeypatch.context() as patch, suppress(Killed):
-            patch.setattr(applying, "write_records", write_or_die)
+            patch.setattr(changing, "write_records", write_or_die)
             file.apply(text_of(model), prune=True, allow_public=True)
         for site, (code, _) in seen().items():
             assert code != 200 or 200 in (it[site][0] for it in (before, wanted) if site in it)
@@ -302,7 +302,7 @@ def test_random_files_with_kills_expose_nothing_and_end_as_declared(file, seed, 
 
 
 def test_runs_at_the_same_time_do_not_mix(file, tmp_path, monkeypatch):
-    monkeypatch.setattr(applying, "_BATCH_PAGES", 1)
+    monkeypatch.setattr(changing, "_BATCH_PAGES", 1)
 
     def run(version):
         domains = "".join(f'[domains."{version}{it}.{file.host}"]\n' for it in range(4))

@@ -4,20 +4,22 @@ from types import SimpleNamespace
 
 import pytest
 
+from dws.config.consistency import completed
 from dws.declared.file import FILE_MAX_BYTES, read_file
-from dws.declared.plan import plan
-from dws.declared.sections import World
+from dws.declared.plan import wanted_changes
+from dws.declared.sections import FileWorld
 from dws.errors import ConfigError
 from dws.tenancy.config import ClusterConfig
 
-STATUS = SimpleNamespace(cluster=b"cluster", front_ends=(), servers=())
+STATUS = SimpleNamespace(cluster=b"cluster", front_ends=(), servers=(), balancers=())
 DOMAIN = '[domains."a.test"]\n'
 
 
 def planned(data: bytes, **env):
     file = read_file(data, "f.toml")
     with file.locating():
-        return plan(file, World(ClusterConfig(), STATUS, env, 1.0), {})
+        world = FileWorld(ClusterConfig(), STATUS, 1.0, (), env)
+        return completed(world, wanted_changes(file, world))
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,10 @@
 """The hosts on which a key may reach an upstream. tests/access/test_apply_table.py has the other limits."""
 
 import asyncio
-from unittest.mock import Mock
 
 import pytest
 
+from dws.config.change import Change
 from dws.declared.scope import Scope
 from dws.errors import NotAllowed
 from dws.routing.validation import checked_domain
@@ -21,8 +21,8 @@ def check(rule, hosts=HOSTS):
     def stored(config, rule):
         return checked_domain(config, Domain("a.test", is_for_proxies=True, rules=(rule,)), hosts)
 
-    config = config_of(old := stored(config_of(), Rule(proxy=(":1",), on=("one",))))
-    change = Mock(action="change", old=old, new=stored(config, rule))
+    config = config_of(stored(config_of(), Rule(proxy=(":1",), on=("one",))))
+    change = Change.to(config, stored(config, rule))
     asyncio.run(Scope(KEY, config, hosts).check_changes(None, [change]))
 
 

@@ -9,9 +9,9 @@ from itertools import product
 from urllib.parse import quote
 
 import dws
+from dws.config.revocation import revoke_descendants
 from dws.errors import NotFound
 from dws.protocol.releases import is_blob
-from dws.sdk.revocation import revoke_descendants
 from tests.access.upstream import BACKEND
 from tests.logs.samples import log_path
 from tests.pairs.cluster import FaultyCluster

@@ -4,8 +4,8 @@ from base64 import b64encode
 
 import pytest
 
+from dws.config.review import new_hash
 from dws.errors import BadRequest
-from dws.sdk.password_calls import new_hash
 from dws.tenancy.passwords import checked_hash, checked_password, hash_of, matches, with_hash
 from dws.tenancy.records import SitePassword, view_of
 

@@ -4,7 +4,6 @@
 import pytest
 
 from dws.errors import BadName, Refused
-from dws.protocol.limits import PROXIES_MAX
 from dws.sdk.password_review import is_typo
 from dws.tenancy import proxies
 from dws.tenancy.passwords import password_infos, protected_prefixes
@@ -51,12 +50,6 @@ def test_proxy_gets_a_domain(host, path, target):
 def test_proxy_that_would_displace_something_is_refused(host, path, remedy):
     with pytest.raises(Refused, match=remedy):
         proxies.domain_for(CONFIG, Proxy(host, path))
-
-
-def test_number_of_proxies_is_limited():
-    config = config_of(GIT, *(Proxy("git.test", f"/{number}") for number in range(PROXIES_MAX)))
-    with pytest.raises(Refused, match=f"limit: {PROXIES_MAX}"):
-        proxies.domain_for(config, Proxy("new.test"))
 
 
 @pytest.mark.parametrize("to", ["localhost:3000", ":3000", "http://10.0.0.7", "unix:/run/app.sock"])

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from dws.balancer.backup_scheduler import PAUSE_MAX_S, is_resumed
+from dws.config.change import REMOVE, Change
+from dws.config.changing import change, read_world
 from dws.errors import (
     Conflict,
     NotConfigured,
@@ -13,7 +15,6 @@ from dws.errors import (
     TryAgain,
     Unreachable,
 )
-from dws.protocol.messages import ANY
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
@@ -50,16 +51,16 @@ def require_schedule(state: ScheduleState) -> BackupSchedule:
 
 def store_schedule(client: Client, schedule: BackupSchedule, sealed_access: bytes) -> None:
     """Replace the schedule. The leading balancer then starts a backup."""
-    entry = _entry("set", schedule, str(schedule))
-    _store(client, SCHEDULE_PAGE, sealed_access, schedule, ANY, entry)
+    world = client.internal.run(read_world)
+    client.internal.run(change, world, [Change.to(world.config, schedule, content=sealed_access)])
 
 
 def end_schedule(client: Client) -> BackupSchedule | None:
     """Turn the schedule off, and drop its credentials. Return it, or None if there was none."""
-    state = read_state(client)
+    world, state = client.internal.run(read_world), read_state(client)
     if state.schedule is not None:
         # The page stays, because a rebuild of the catalog can bring a removed page back.
-        _store(client, SCHEDULE_PAGE, b"", None, state.schedule_version, _entry("off", state.schedule))
+        client.internal.run(change, world, [Change(REMOVE, SCHEDULE_PAGE, state.schedule, None)])
     return state.schedule
 
 
@@ -69,11 +70,11 @@ def run_now(client: Client, options: RunOptions, on_start: Callable[[Run], None]
     schedule = require_schedule(state)
     if other := state.waiting_request:
         options = RunOptions(options.force_prune or other.force_prune, options.verify or other.verify)
-    entry = _entry(
-        "run", schedule, ("--force-prune " * options.force_prune + "--verify" * options.verify).strip()
-    )
+    flags = ("--force-prune " * options.force_prune + "--verify" * options.verify).strip()
+    entry = AuditEntry(time.time(), "", "backup-schedule run", schedule.target, flags)
     # A page with unchanged content would keep its version.
-    _store(client, REQUEST_PAGE, os.urandom(16), options, state.request_version, entry)
+    request = RecordWrite(REQUEST_PAGE, options, extra_of(options), state.request_version, os.urandom(16))
+    client.internal.run(write_records, [request], entry)
     return _await_run(client, schedule, read_state(client, schedule.cluster).request_version, on_start)
 
 
@@ -98,19 +99,3 @@ def _await_run(
         elif run and run.request_version >= request_version and not is_resumed(run):
             return run
     raise TimedOut(f"the backup did not start within {_PATIENCE_S:.0f} s, and stays queued; {cause}")
-
-
-def _entry(command: str, schedule: BackupSchedule, detail: str = "") -> AuditEntry:
-    return AuditEntry(time.time(), "", f"backup-schedule {command}", schedule.target, detail)
-
-
-def _store(
-    client: Client,
-    page: str,
-    content: bytes,
-    record: BackupSchedule | RunOptions | None,
-    version: int,
-    entry: AuditEntry,
-) -> None:
-    write = RecordWrite(page, record, extra_of(record) if record else {}, version, content)
-    client.internal.run(write_records, [write], entry)

@@ -16,6 +16,7 @@ from dws.bulk.edits import Revise, usual_stage
 from dws.bulk.executor import EditPlan, Stages, execute
 from dws.bulk.removal.pages import names_in, removals_of
 from dws.bulk.removal.plan import Contents, Obstacles, RemovalPlan, Target, plan_removal
+from dws.config.calls import ChangeCalls
 from dws.errors import IntegrityError, NotFound, NotInForce, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol import names
@@ -26,7 +27,6 @@ from dws.protocol.releases import is_state, read_state, state_name
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.bucket_reuse import record_former_apps
 from dws.sdk.calls import ClientCalls
-from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import VersionPager, pages_of, versions_of
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.history import history_of
@@ -38,7 +38,7 @@ _log = logging.getLogger("dws.removal")
 _SEARCH_MAX_REQUESTS: Final = 20
 
 
-async def survey(client: ConfigCalls, target: Target) -> RemovalPlan:
+async def survey(client: ChangeCalls, target: Target) -> RemovalPlan:
     """Return the plan for removing a target, or raise the errors of `plan_removal`."""
     config = await client.internal.config()
     contents, obstacles = Contents(), Obstacles()
@@ -53,14 +53,14 @@ async def survey(client: ConfigCalls, target: Target) -> RemovalPlan:
     )
 
 
-async def apps_in(client: ConfigCalls, folder: str) -> list[str]:
+async def apps_in(client: ChangeCalls, folder: str) -> list[str]:
     """Return the prefixes at or below a folder that are reserved for apps."""
     markers = pages_of(client, names.reservation_name(folder)).records()
     prefixes = [names.reserved_app_prefix(it.name) async for it in markers]
     return [it for it in prefixes if it.startswith(folder)]
 
 
-async def may_have_sites(client: ConfigCalls, folder: str) -> bool:
+async def may_have_sites(client: ChangeCalls, folder: str) -> bool:
     """Return True if a folder contains releases, or has too many pages for a quick search to exclude that."""
     pager = client.internal.pager(List(folder, "", LIST_MAX_ENTRIES, suffix=state_name("")))
     for _ in range(_SEARCH_MAX_REQUESTS):
@@ -72,7 +72,7 @@ async def may_have_sites(client: ConfigCalls, folder: str) -> bool:
     return True
 
 
-async def pages_in(client: ConfigCalls, target: Target) -> AsyncIterator[list[Record]]:
+async def pages_in(client: ChangeCalls, target: Target) -> AsyncIterator[list[Record]]:
     """Yield the pages that belong to a target in batches, including those that are stored below /_dws/."""
     markers, folders = [], [target.prefix]
     # A site keeps the markers of its apps, because its bucket stays with the same customer.
@@ -88,12 +88,12 @@ async def pages_in(client: ConfigCalls, target: Target) -> AsyncIterator[list[Re
     yield [it.record for it in await client.stat(markers) if it]
 
 
-def s3_versions_in(client: ConfigCalls, target: Target) -> VersionPager:
+def s3_versions_in(client: ChangeCalls, target: Target) -> VersionPager:
     return versions_of(client, Versions(target.prefix, View.LISTED, LIST_MAX_ENTRIES))
 
 
 async def _survey_pages(
-    client: ConfigCalls, target: Target, contents: Contents, obstacles: Obstacles
+    client: ChangeCalls, target: Target, contents: Contents, obstacles: Obstacles
 ) -> None:
     # A removed bucket stays private, which also protects the top-level file of its name.
     [namesake] = [None] if target.is_bucket else await client.stat([target.prefix[:-1]])
@@ -115,7 +115,7 @@ async def _survey_pages(
                 obstacles.guarded_file = namesake.record.name
 
 
-async def _count_releases(client: ConfigCalls, state_page: str, contents: Contents) -> None:
+async def _count_releases(client: ChangeCalls, state_page: str, contents: Contents) -> None:
     contents.sites.append(f"{names.site_of(state_page)}/")
     try:
         releases = read_state(await client.get(state_page)).kept
@@ -128,7 +128,7 @@ async def _count_releases(client: ConfigCalls, state_page: str, contents: Conten
 
 
 async def _survey_versions(
-    client: ConfigCalls, target: Target, contents: Contents, obstacles: Obstacles
+    client: ChangeCalls, target: Target, contents: Contents, obstacles: Obstacles
 ) -> None:
     async for reply in s3_versions_in(client, target):
         for page in reply.versions:
@@ -145,7 +145,7 @@ _PASSES_MAX: Final = 12
 
 
 async def carry_out(
-    client: ConfigCalls, plan: RemovalPlan, confirmed: str, *, by: str = "", by_owner: bool = False,
+    client: ChangeCalls, plan: RemovalPlan, confirmed: str, *, by: str = "", by_owner: bool = False,
     on_removed: Callable[[int], None] = lambda pages: None,
 ) -> None:  # fmt: skip
     """Remove everything in a plan that was made just now.
@@ -165,7 +165,7 @@ class _Removal(EditPlan):
     is_large = True
     undone_to = 0.0
 
-    def __init__(self, client: ConfigCalls, plan: RemovalPlan, by: str, by_owner: bool) -> None:
+    def __init__(self, client: ChangeCalls, plan: RemovalPlan, by: str, by_owner: bool) -> None:
         super().__init__(plan.target.as_change(by))
         self._client, self._plan, self._by_owner, contents = client, plan, by_owner, plan.contents
         detail = (
@@ -210,7 +210,7 @@ class _Removal(EditPlan):
         await client.remove_bucket(settings.name, by=by, by_owner=self._by_owner)
 
 
-async def _make_private(client: ConfigCalls, name: str, by: str) -> None:
+async def _make_private(client: ChangeCalls, name: str, by: str) -> None:
     """Close a bucket, so that an upload or a deploy that overlaps its removal is never public.
 
     Unlike `set_bucket`, this does not bring a removed bucket and its ended grants back into use.
@@ -222,7 +222,7 @@ async def _make_private(client: ConfigCalls, name: str, by: str) -> None:
     await write_records(client, [write], entry)
 
 
-async def _page_stages(client: ConfigCalls, target: Target) -> Stages:
+async def _page_stages(client: ChangeCalls, target: Target) -> Stages:
     async def listings(stage: Stage) -> AsyncIterator[list[str]]:
         async for records in pages_in(client, target):
             await record_former_apps(client, names := names_in(stage, records))
@@ -241,7 +241,7 @@ async def _page_stages(client: ConfigCalls, target: Target) -> Stages:
     )
 
 
-async def _first_stage(client: ConfigCalls, target: Target) -> Stage | None:
+async def _first_stage(client: ChangeCalls, target: Target) -> Stage | None:
     stages: set[Stage] = set()
     async for records in pages_in(client, target):
         stages.update(usual_stage(it.name, is_removal=True) for it in records)

@@ -12,9 +12,9 @@ from dws.cli.help_layout import examples, grouped
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, json_option, pass_session, setting_options, stacked
 from dws.cli.tenancy.certificates import certificate_option, wait_for_hosts
-from dws.primitives.pasted import checked_text
+from dws.config.proxy_calls import read_error_page
 from dws.primitives.units import is_off
-from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
+from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import UNKNOWN, UP
 from dws.sdk.client import Client
 from dws.sdk.publication import served_files
@@ -42,13 +42,14 @@ class _Options(TypedDict):
     error_page: Path | None
     verify_tls: bool | None
     tls_name: str | None
+    hash_by: str | None
 
 
 def _body_limit(text: str) -> int:
     return 0 if is_off(text) else times.size(text)
 
 
-def _health_path(text: str) -> str:
+def _unless_off(text: str) -> str:
     return "" if is_off(text) else text
 
 
@@ -64,12 +65,16 @@ _options = stacked(
         help="The host that runs the upstreams, for an address such as localhost. Repeatable.",
     ),
     click.option(
-        "--health", metavar="PATH|off", type=_health_path,
+        "--health", metavar="PATH|off", type=_unless_off,
         help="Request PATH every 5 s, and avoid an upstream that fails.",
     ),
     click.option(
         "--health-body", metavar="TEXT",
         help="Also avoid an upstream whose response lacks these whole words. '' accepts any response.",
+    ),
+    click.option(
+        "--hash-by", metavar="SOURCE|off", type=_unless_off,
+        help="Keep each visitor at one upstream or group, by cookie:NAME, header:NAME, query:NAME or ip.",
     ),
     click.option(
         "--timeout", metavar="TIME", type=times.seconds_up_to(TIMEOUT_MAX_S, "7 days"),
@@ -93,7 +98,7 @@ _options = stacked(
         help="Check the certificate of an https:// upstream.  [default on]",
     ),
     click.option(
-        "--tls-name", metavar="NAME", callback=lambda _, __, name: "" if name and is_off(name) else name,
+        "--tls-name", metavar="NAME", type=_unless_off,
         help="The name in the certificate of an https:// upstream, or 'off' for that of its address.",
     ),
     json_option, setting_options("balancer", "place", "key", "keys", "profile", "gateway"), pass_session,
@@ -108,7 +113,8 @@ _options = stacked(
 def proxy() -> None:
     """Put web applications behind domains, balanced and health-checked.
 
-    A proxy's NAME is a domain, or a domain with a path. Changes need the admin key, if the cluster has keys.
+    A proxy's NAME is a domain, or a domain with a path. These commands also know the proxies in a domain's
+    rules. Changes need the admin key, if the cluster has keys.
     """
 
 
@@ -129,8 +135,8 @@ def add(
 ) -> None:  # fmt: skip
     """Pass the requests for a domain, or for a path of it, to HTTP servers.
 
-    An UPSTREAM is a URL, HOST:PORT, :PORT, a container's name or unix:PATH. Several upstreams take turns. The
-    command adds the domain if it is new, and says what each upstream answered.
+    An UPSTREAM is a URL, HOST:PORT, :PORT, a container's name or unix:PATH, and may start with GROUP=.
+    Several upstreams take turns. The command adds the domain if it is new, and says what each one answered.
     """
     # Imported late, because the other proxy commands need none of it.
     from dws.cli.deploys.site_urls import SiteUrls
@@ -145,6 +151,7 @@ def add(
             verify_tls=given["verify_tls"] is not False, error_page=_html(given["error_page"]) or b"",
             tls_name=given["tls_name"] or "", default_host=_own_host(session), allow_public=allow_public,
             health_body=given["health_body"] or "", certificate=certificate or "",
+            hash_by=given["hash_by"] or "",
         )  # fmt: skip
         _report(info)
         _report_surroundings(client, config := client.internal.config(), info.proxy)
@@ -174,10 +181,12 @@ def add(
 @click.option("--remove", metavar="UPSTREAM", multiple=True, help="Remove an upstream. Repeatable.")
 @click.option("--forget-header", metavar="NAME", multiple=True, help="Stop setting or removing a header.")
 @click.option("--no-error-page", is_flag=True, help="Use the default error page again.")
+@prompts.allow_public_option
 @_options
 def set_(
     session: Session, /, name: str, upstreams: tuple[str, ...], added: tuple[str, ...],
-    remove: tuple[str, ...], forget_header: tuple[str, ...], no_error_page: bool, **given: Unpack[_Options],
+    remove: tuple[str, ...], forget_header: tuple[str, ...], no_error_page: bool, allow_public: bool,
+    **given: Unpack[_Options],
 ) -> None:  # fmt: skip
     """Change a proxy. The settings that you leave out stay as they are.
 
@@ -190,17 +199,35 @@ def set_(
     if no_error_page and given["error_page"]:
         raise click.UsageError("pass either --error-page or --no-error-page")
     with session.client() as client:
-        info = client.set_proxy(
+        info = prompts.asking(client.set_proxy, may_ask=not session.json)(
             name, upstreams or None, add=added, remove=remove, on=given["on"], health_path=given["health"],
             timeout_s=given["timeout"], strip_prefix=given["strip_prefix"], compress=given["compress"],
             body_max_bytes=given["max_body"], verify_tls=given["verify_tls"], forget_headers=forget_header,
             request_headers=_rules(given["request_header"], given["remove_request_header"]),
             response_headers=_rules(given["response_header"], given["remove_response_header"]),
             error_page=b"" if no_error_page else _html(given["error_page"]), tls_name=given["tls_name"],
-            health_body=given["health_body"], default_host=_own_host(session),
+            health_body=given["health_body"], default_host=_own_host(session), hash_by=given["hash_by"],
+            allow_public=allow_public,
         )  # fmt: skip
     session.print_json(info.document)
     _report(info)
+
+
+@proxy.command(epilog="\b\nExamples:\n  dws proxy move dws-1 dws-4\n")
+@click.argument("old_host")
+@click.argument("new_host")
+@client_command
+def move(session: Session, /, old_host: str, new_host: str) -> None:
+    """Assign all upstreams of one host to another host.
+
+    Start the applications on NEW_HOST first. OLD_HOST may be down, or removed already.
+    """
+    with session.client() as client:
+        infos = client.move_proxies(old_host, new_host)
+    if session.json:
+        output.emit_json_list(it.document for it in infos)
+    for info in infos:
+        _report(info)
 
 
 @proxy.command(epilog="\b\nExamples:\n  dws proxy ls\n")
@@ -308,17 +335,4 @@ def _rules(lines: Iterable[str], removed: Iterable[str]) -> dict[str, str | None
 
 
 def _html(file: Path | None) -> bytes | None:
-    """Return a file in UTF-8 or UTF-16 as UTF-8."""
-    if file is None:
-        return None
-    with file.open("rb") as stream:
-        data = stream.read(4 * ERROR_PAGE_MAX_BYTES)
-    if len(data) == 4 * ERROR_PAGE_MAX_BYTES:
-        return data  # the rest is not needed to refuse it as too large
-    try:
-        data = checked_text(data, file).encode()
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
-    if not data:
-        raise click.UsageError(f"the error page {file} is empty")
-    return data
+    return None if file is None else read_error_page(file)

@@ -15,7 +15,7 @@ from dws.cli.session import Session, client_command, client_options, pass_sessio
 from dws.hazards import Consent, Hazard, Unsafe
 
 if TYPE_CHECKING:
-    from dws.declared.applying import Applied
+    from dws.config.changing import Applied
     from dws.sdk.client import Client
     from dws.tenancy.records.backups import BackupSchedule
 
@@ -29,7 +29,7 @@ _DONE: Final = {"add": "added", "change": "changed", "remove": "removed", "mark"
 @click.command()
 @click.argument("path", metavar="FILE", type=PATH_TEXT)
 @prompts.dry_run_option
-@click.option("--prune", is_flag=True, help="Also remove the domains and keys that the file has dropped.")
+@click.option("--prune", is_flag=True, help="Let what the file has dropped go offline, or lose a protection.")
 @click.option("--take-over", is_flag=True, help="Declare records that a file with another name has declared.")
 @prompts.allow_public_option
 @prompts.allow_secret_option

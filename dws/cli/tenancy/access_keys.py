@@ -19,10 +19,10 @@ from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, stacked, text_command
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds
+from dws.config.key_calls import Credentials, amend_access_key
+from dws.config.revocation import changes_by_key, revoke_descendants
 from dws.errors import DwsError, NotAllowed, NotFound, OutcomeUnknown, Refused
 from dws.sdk.client import Client
-from dws.sdk.config_calls import Credentials, amend_access_key
-from dws.sdk.revocation import changes_by_key, revoke_descendants
 from dws.tenancy.audit import AuditEntry, time_text
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, AccessKey, token_of, view_of

@@ -10,7 +10,7 @@ from dws.cli import output, prompts, windows
 from dws.cli.help_layout import examples
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
-from dws.sdk.password_calls import new_hash
+from dws.config.review import new_hash
 from dws.sdk.password_review import covers_anything
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
@@ -11,11 +11,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
+from dws.config.change import ADD, REMOVE, Change
+from dws.config.changing import change, read_world
 from dws.doctor.alerts.messages import AlertState, decode_state
 from dws.doctor.alerts.receivers import RECEIVERS_MAX, UNSEALABLE, ReceiverInfo, info_of, receiver_of
 from dws.doctor.alerts.urls import masked
 from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, NotFound, OverBound, TimedOut
-from dws.protocol.messages import ABSENT, Record
+from dws.protocol.messages import Record
 from dws.protocol.names import ALERT_STATE_PAGE, RECEIVER_PAGES
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
@@ -110,6 +112,12 @@ async def list_receivers(calls: ClientCalls, cluster: bytes = b"") -> list[Recei
     return [info_of(it, state, public_key) for it in receivers]
 
 
+async def with_url(calls: ClientCalls, receiver: Receiver, url: str) -> Receiver:
+    """Return a receiver with a URL that `checked_url` has returned."""
+    sealed, public_key = await seal_url(calls, url), await _public_key(calls)
+    return replace(receiver, shown=masked(url), sealed=sealed, sealed_for=public_key)
+
+
 async def add_receiver(
     calls: ClientCalls, url: str, *, is_heartbeat: bool, digest: str, by: str = ""
 ) -> Addition:
@@ -118,19 +126,17 @@ async def add_receiver(
     If the URL was added before the admin key was replaced, `remove_duplicates` finds that later.
     """
     status = await calls.status()
-    new = Receiver(
-        os.urandom(4).hex(), masked(url), await seal_url(calls, url), is_heartbeat, cluster=status.cluster,
-        sealed_for=await _public_key(calls), digest=digest, added_at=time.time(),
-    )  # fmt: skip
+    new = Receiver(os.urandom(4).hex(), "", b"", is_heartbeat, "", status.cluster, "", digest, time.time())
+    new = await with_url(calls, new, url)
 
     async def attempt() -> Addition:
-        slots = await _read_slots(calls, status.cluster)
+        world, slots = await read_world(calls), await _read_slots(calls, status.cluster)
         if same := next((it for it in slots.receivers.values() if it.digest == new.digest), None):
             if same.is_heartbeat != is_heartbeat:
                 use = "heartbeats" if same.is_heartbeat else "alerts"
                 raise ConfigError(f"this URL already gets {use}; first remove the receiver {same.id}")
             return Addition(info_of(same, await read_state(calls), new.sealed_for), is_new=False)
-        await _store(calls, slots, {_page_for(new, slots): new}, _entry("add", new, by))
+        await change(calls, world, [Change(ADD, _page_for(new, slots), None, new)], by)
         warnings = () if new.sealed_for else (_NOT_SEALED,)
         return Addition(info_of(new, AlertState(), new.sealed_for), is_new=True, warnings=warnings)
 
@@ -141,10 +147,10 @@ async def remove_receiver(calls: ClientCalls, receiver_id: str, by: str = "") ->
     """Remove a receiver and its URL. Raises NotConfigured if no receiver has this id."""
 
     async def attempt() -> Receiver:
-        slots = await _read_slots(calls)
+        world, slots = await read_world(calls), await _read_slots(calls)
         page = slots.page_of(receiver_id)
         # The page stays, because a rebuild of the catalog can bring a removed page back.
-        await _store(calls, slots, {page: None}, _entry("rm", slots.receivers[page], by))
+        await change(calls, world, [Change(REMOVE, page, slots.receivers[page], None)], by)
         return slots.receivers[page]
 
     return await _retried(attempt)
@@ -174,7 +180,12 @@ async def send_tests(calls: ClientCalls, receiver_id: str | None = None, by: str
             raise NotConfigured("no alert is set up; add one with `dws alert add URL`")
         asked = {page: replace(slots.receivers[page], test_id=os.urandom(8).hex()) for page in pages}
         entry = AuditEntry(time.time(), by, "alert test", ", ".join(it.id for it in asked.values()))
-        await _store(calls, slots, asked, entry)
+        # A test changes nothing that a file declares.
+        writes = [
+            RecordWrite(page, it, it.extra, slots.pages[page].version, mark=mark_in(slots.pages[page].extra))
+            for page, it in asked.items()
+        ]
+        await write_records(calls, writes, entry)
         return list(asked.values())
 
     asked, give_up_at = {it.id for it in await _retried(request)}, time.monotonic() + _TEST_WAIT_S
@@ -222,23 +233,6 @@ async def _read_slots(calls: ClientCalls, cluster: bytes = b"") -> _Slots:
     records = [page.record for page in await calls.stat(RECEIVER_PAGES) if page]
     receivers = {it.name: receiver for it in records if (receiver := receiver_of(it, cluster))}
     return _Slots(receivers, {it.name: it for it in records})
-
-
-def _entry(command: str, receiver: Receiver, by: str) -> AuditEntry:
-    detail = "--heartbeat " * receiver.is_heartbeat + receiver.shown
-    return AuditEntry(time.time(), by, f"alert {command}", receiver.id, detail)
-
-
-async def _store(
-    calls: ClientCalls, slots: _Slots, changed: Mapping[str, Receiver | None], entry: AuditEntry
-) -> None:
-    writes = []
-    for page, it in changed.items():
-        stored = slots.pages.get(page)
-        write = RecordWrite(page, it, it.extra if it else {}, stored.version if stored else ABSENT)
-        # A test changes nothing that a file declares.
-        writes.append(write._replace(mark=mark_in(stored.extra)) if stored and it and it.test_id else write)
-    await write_records(calls, writes, entry)
 
 
 async def _retried(attempt: Callable[[], Awaitable[_Result]]) -> _Result:

@@ -21,11 +21,13 @@ class Mark(Struct, frozen=True, omit_defaults=True):
         file: The `name` in the file.
         keys: Those of the file's keys that have no effect unless a file sets them, such as `lifecycle`.
         secret: A salted hash of the record's secret, by which the next run sees that a variable has changed.
+        variables: The names of the variables that have provided the secret. 0.8.0 has not stored them.
     """
 
     file: str = ""
     keys: tuple[str, ...] = ()
     secret: bytes = b""
+    variables: tuple[str, ...] = ()
 
 
 def mark_in(extra: Extra) -> Mark:

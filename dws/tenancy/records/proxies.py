@@ -2,6 +2,7 @@
 
 from typing import Annotated, Final
 
+from blake3 import blake3
 from msgspec import Meta, Struct
 
 from dws.protocol.limits import PROXY_TIMEOUT_S, UPSTREAMS_MAX
@@ -135,6 +136,10 @@ class ErrorPage(Struct, frozen=True, omit_defaults=True):
     host: str
     digest: str
     removed_at: float = 0.0
+
+
+def error_page_of(host: str, content: bytes) -> ErrorPage:
+    return ErrorPage(host, blake3(content).hexdigest(16))
 
 
 def _view(proxy: Proxy) -> dict[str, object]:

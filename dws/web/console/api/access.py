@@ -7,12 +7,12 @@ from msgspec import Meta
 
 from dws.access.key_changes import KeyChanges
 from dws.access.policy import Action, readable_folders
+from dws.config.revocation import changes_by_key, revoke_descendants
 from dws.errors import BadRequest
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
 from dws.sdk.paging import pages_of
-from dws.sdk.revocation import changes_by_key, revoke_descendants
 from dws.tenancy import audit
 from dws.tenancy.records import ROOT, view_of
 from dws.tenancy.validation import checked_key_name

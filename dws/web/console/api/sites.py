@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 from dws.access.basic_auth import states_above
 from dws.access.policy import Action
 from dws.access.visibility import published_at, visibility
-from dws.declared.tables import toml_value
+from dws.config.tables import toml_value
 from dws.deploy.domains import at_gateway, url_on_domain
 from dws.deploy.site import Activation, ReleaseInfo, Site
 from dws.errors import BadRequest, IntegrityError, NotFound, Refused
@@ -183,8 +183,8 @@ async def traffic(call: Call, query: SiteName) -> Document:
 async def count_domain_files(call: Call, query: _NewDomain) -> Document:
     """Count the existing files that a new domain would publish."""
     domain = await call.client.check_domain(query.host, to=query.site)
-    found = await files_published_by(call.client, await call.client.internal.config(), domain)
-    hazards, is_complete = await domain_hazards(call.client, domain), not found.served.unlisted
+    found = await files_published_by(call.client, config := await call.client.internal.config(), domain)
+    hazards, is_complete = await domain_hazards(call.client, config, domain), not found.served.unlisted
     count = counted(len(found.private or found.files), "private file" if found.private else "existing file")
     return {
         "files": len(found.files), "private": len(found.private), "is_complete": is_complete,

@@ -12,11 +12,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.access.policy import Action, decide_settings
+from dws.config.bucket_calls import setting_change
+from dws.config.changing import change, read_world
 from dws.errors import BadRequest, Conflict, NotAllowed, NotFound, Refused
-from dws.protocol.messages import ABSENT, COMPLIANCE
-from dws.sdk.audited import RecordWrite, write_records
+from dws.hazards import NO_CONSENT, Consent
+from dws.protocol.messages import COMPLIANCE
 from dws.sdk.bucket_reuse import back_in_use
-from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import (
@@ -27,7 +28,6 @@ from dws.tenancy.records import (
     LockSettings,
     bucket_page,
     check_bucket_size,
-    stored_bucket,
 )
 from dws.web.s3.auth.authentication import enforce
 from dws.web.s3.context.request import S3Request, respond_xml
@@ -59,11 +59,11 @@ async def change_settings(
     async def attempt(config: ClusterConfig) -> None:
         await storage.require_bucket(request.bucket)
         settings = config.bucket(request.bucket) or Bucket(request.bucket)
-        if (change := plan(settings)) is not None:
-            enforce(decide_settings(request.sender, settings, change))
+        if (asked := plan(settings)) is not None:
+            enforce(decide_settings(request.sender, settings, asked))
             await storage.client.set_bucket(
-                request.bucket, versioning=change.versioning, object_lock=change.object_lock,
-                lifecycle=change.lifecycle, expected=settings, by=request.sender.author,
+                request.bucket, versioning=asked.versioning, object_lock=asked.object_lock,
+                lifecycle=asked.lifecycle, expected=settings, by=request.sender.author,
                 by_owner=request.permissions.owns(request.bucket),
                 allow_losses=True,  # an S3 client has no way to accept a hazard
             )  # fmt: skip
@@ -72,29 +72,25 @@ async def change_settings(
 
 
 async def store_settings(
-    storage: Storage, request: S3Request, plan: Callable[[Bucket], Bucket], detail: str,
-    review: Callable[[Bucket, Bucket], Awaitable[None]] | None = None,
-) -> None:  # fmt: skip
-    """Store what `plan` makes of the bucket's current settings. `detail` describes that in the audit log.
+    storage: Storage, request: S3Request, plan: Callable[[Bucket], Bucket], consent: Consent = NO_CONSENT
+) -> None:
+    """Store what `plan` makes of the bucket's current settings. Raises Unsafe.
 
-    `review` gets the old and the new settings, and raises to refuse them. Changes that affect the bucket's
-    history need `change_settings` instead.
+    Changes that affect the bucket's history need `change_settings` instead.
     """
-    name, page = request.bucket, bucket_page(request.bucket)
+    name, client = request.bucket, storage.client
 
     async def attempt(_: ClusterConfig) -> None:
         await storage.require_bucket(name)
-        record, now = await storage.record(page), time.time()
-        stored = Bucket(name, created_at=now) if record is None else stored_bucket(name, record)
+        world = await read_world(client)
+        stored = world.config.buckets.get(name) or Bucket(name, created_at=world.now)
         if (wanted := plan(stored)) == stored:
             return
         check_bucket_size(wanted, "the settings are too large")
-        version, by_owner = record.version if record else ABSENT, request.permissions.owns(name)
-        wanted = await back_in_use(storage.client, wanted, version, by_owner=by_owner)
-        if review:
-            await review(stored, wanted)
-        entry = AuditEntry(now, request.sender.author, "bucket set", name, detail)
-        await write_records(storage.client, [RecordWrite.of(wanted, version)], entry)
+        version = world.config.stored(bucket_page(name)).version
+        wanted = await back_in_use(client, wanted, version, by_owner=request.permissions.owns(name))
+        changes = [setting_change(world, wanted)]
+        await change(client, world, changes, request.sender.author, consent, awaits_hosts=False)
 
     await retry_conflicts(storage, name, attempt)
 
@@ -223,4 +219,4 @@ async def delete_cors(storage: Storage, request: S3Request) -> None:
 
 
 async def _replace_cors(storage: Storage, request: S3Request, rules: tuple[CorsRule, ...]) -> None:
-    await store_settings(storage, request, lambda it: replace(it, cors=rules), f"CORS rules: {len(rules)}")
+    await store_settings(storage, request, lambda it: replace(it, cors=rules))

@@ -85,4 +85,4 @@ async def delete_bucket_tags(storage: Storage, request: S3Request) -> None:
 
 
 async def replace_bucket_tags(storage: Storage, request: S3Request, tags: Tags) -> None:
-    await store_settings(storage, request, lambda it: replace(it, tags=tags), f"tags: {len(tags)}")
+    await store_settings(storage, request, lambda it: replace(it, tags=tags))

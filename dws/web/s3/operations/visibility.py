@@ -15,11 +15,10 @@ from dws.access.policy import Action
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility, is_closed, is_listable, published_at
 from dws.errors import BadRequest, DwsError, Refused
-from dws.hazards import Consent, Hazard, describe, unaccepted
+from dws.hazards import Consent, Hazard, Unsafe, describe, unaccepted
 from dws.protocol.limits import KIB
 from dws.protocol.names import IGNORED_ACLS
 from dws.protocol.temporary_pages import UPLOAD_KEY
-from dws.sdk.publication import bucket_hazards
 from dws.tenancy.records import Bucket, check_bucket_size
 from dws.web.base.auth.timestamps import Timestamps
 from dws.web.base.transfers.resources import in_thread
@@ -85,15 +84,13 @@ async def publish(storage: Storage, request: S3Request, access: PublicAccess, po
             permissions.check(Action.CHANGE_VISIBILITY, request.bucket, settings=settings)
         return wanted
 
-    async def review(old: Bucket, new: Bucket) -> None:
-        hazards = await bucket_hazards(storage.client, old, new, opens=True)
-        # A policy that names an object is meant to publish it. The Sid also accepts an incomplete search.
-        named = Consent.of(access.patterns)
-        wide = Consent.of([*access.patterns, f"/{request.bucket}/"], allow_public=True)
-        if left := unaccepted(hazards, wide if f'"{_CONSENT_SID}"' in policy else named):
-            raise Refused(describe(left, lambda it: _as_s3_option(request.bucket, it, wide)))
-
-    await store_settings(storage, request, plan, str(access), review)
+    # A policy that names an object is meant to publish it. The Sid also accepts an incomplete search.
+    named = Consent.of(access.patterns)
+    wide = Consent.of([*access.patterns, f"/{request.bucket}/"], allow_public=True)
+    try:
+        await store_settings(storage, request, plan, wide if f'"{_CONSENT_SID}"' in policy else named)
+    except Unsafe as error:
+        raise Refused(describe(error.hazards, lambda it: _as_s3_option(request.bucket, it, wide))) from None
 
 
 def _as_s3_option(bucket: str, hazard: Hazard, with_sid: Consent) -> str:
@@ -111,7 +108,7 @@ async def make_private(storage: Storage, request: S3Request) -> None:
         request.permissions.check(Action.MAKE_PRIVATE, request.bucket)
         return settings.with_visibility(False)
 
-    await store_settings(storage, request, plan, "private")
+    await store_settings(storage, request, plan)
 
 
 async def get_bucket_acl(storage: Storage, request: S3Request) -> None:

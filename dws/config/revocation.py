@@ -5,16 +5,16 @@ from contextlib import suppress
 from typing import Final
 
 from dws.access.key_changes import ChangeFinder, KeyChanges
+from dws.config.calls import ChangeCalls
 from dws.errors import BadName, Conflict, NotConfigured, NotInForce
 from dws.protocol.names import AUDIT_PREFIX, CONFIG_PREFIX
-from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.validation import checked_key_name
 
 _ROUNDS_MAX: Final = 10
 
 
-async def changes_by_key(client: ConfigCalls, name: str, since: float | None = None) -> KeyChanges:
+async def changes_by_key(client: ChangeCalls, name: str, since: float | None = None) -> KeyChanges:
     """Return what remains of the changes of an access key and its descendants. Raises NotFound."""
     finder = ChangeFinder(checked_key_name(name), await client.internal.records(CONFIG_PREFIX), since)
     async for record in pages_of(client, AUDIT_PREFIX).records():
@@ -23,7 +23,7 @@ async def changes_by_key(client: ConfigCalls, name: str, since: float | None = N
 
 
 async def revoke_descendants(
-    client: ConfigCalls, name: str, since: float | None, *, keep: str, on_revoked: Callable[[str], None],
+    client: ChangeCalls, name: str, since: float | None, *, keep: str, on_revoked: Callable[[str], None],
     by: str = "",
 ) -> KeyChanges:  # fmt: skip
     """Revoke a key and every key that it or its descendants made or changed. Return the remaining changes.
@@ -48,7 +48,7 @@ async def revoke_descendants(
     return await changes_by_key(client, name, since)
 
 
-async def _try_to_revoke(client: ConfigCalls, name: str, by: str) -> bool:
+async def _try_to_revoke(client: ChangeCalls, name: str, by: str) -> bool:
     """Return False if a key resists. It then stays in the list, and must not shield the other keys."""
     try:
         with suppress(NotInForce):

@@ -37,7 +37,7 @@ _MANAGED: Final = {
     "Proxy": "host path upstreams request_headers response_headers sealed_headers has_error_page"
     " base_path precedes_rules rule_number label tag error_digest",
     "Receiver": "id shown test_id sealed_for digest",
-    "Rule": "upstreams login_upstreams sealed_headers secret_headers error_page",
+    "Rule": "upstreams login_upstreams sealed_headers",
     "SitePassword": "prefix",
 }
 _TIMES: Final = ("created_at", "changed_at", "added_at", "set_at", "removed_at", "revoked_at")
@@ -45,6 +45,7 @@ _TIMES: Final = ("created_at", "changed_at", "added_at", "set_at", "removed_at",
 _RENAMED: Final = {
     ("Domain", "prefix"): "site", ("Proxy", "health_path"): "health", ("Proxy", "body_max_bytes"): "max_body",
     ("LifecycleRule", "noncurrent_s"): "expire_noncurrent", ("LifecycleRule", "abort_s"): "abort_uploads",
+    ("Rule", "secret_headers"): "request_headers_env",
 }  # fmt: skip
 _FORMS: Final = {
     "array": "a list in brackets, even for one item", "bool": "true or false, without quotes",

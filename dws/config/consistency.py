@@ -1,0 +1,225 @@
+"""Completes a plan with what its domains and proxies imply for each other, and checks that the result works.
+
+These rules concern the resulting configuration, so it does not matter which change comes first, or where the
+other side of a conflict has come from. There is no I/O.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import urlsplit
+
+from msgspec.structs import replace
+
+from dws.config.change import ADD, KEEP, Change, World, removed
+from dws.errors import BadRequest, OverBound, Refused
+from dws.primitives.printable import shell_word
+from dws.primitives.versions import old_peer_refusal
+from dws.protocol.addresses import is_reserved_host, is_valid_ip
+from dws.protocol.limits import CONFIG_MAX_PAGES, PROXIES_MAX
+from dws.protocol.messages import ClusterStatus
+from dws.routing.proxies import (
+    all_relayed,
+    is_refusal,
+    logins_of,
+    overtakable_rule,
+    proxies_of,
+    replaces,
+    unreachable,
+)
+from dws.routing.rules import rule_source
+from dws.runtime.endpoints import BEATS_OFFSET
+from dws.tenancy.certification import check_certifiable
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.proxies import PLACEHOLDERS, check_names_free
+from dws.tenancy.records import DOMAINS, Domain, Proxy, ProxyUpstream, page_of
+from dws.tenancy.records.proxies import ErrorPage
+from dws.tenancy.records.registry import removal_time
+from dws.tenancy.upstreams import UNIX, parse_upstream, why_forbidden
+
+_LOOPBACK: Final = "127.0.0.1"
+
+
+def completed(world: World, changes: list[Change]) -> list[Change]:
+    """Return the changes with those that they imply, in the order of their writes. Raises for a conflict."""
+    by_page = {it.page: it for it in changes}
+    _check_room(world.config, changes)
+    check_names(world, [it for it in changes if isinstance(it.new, Domain) and it.has_effect])
+    hosts = dict.fromkeys(it.host for it in changes if it.host)
+    after = _with_domains(world.config, changes)
+    by_page |= {it.page: it for it in _implied(world, after, hosts, by_page)}
+    after = _with_domains(world.config, changes := list(by_page.values()))
+    for domain in filter(None, map(after.domains.get, hosts)):
+        _check_reachable(world.config, after, domain, by_page)
+    if relayed := new_relays(world.config, after, hosts):
+        _check_relays(world, after, relayed, by_page)
+    return sorted((it for it in changes if it.action != KEEP or it.is_implied), key=lambda it: it.order)
+
+
+def _with_domains(config: ClusterConfig, changes: list[Change]) -> ClusterConfig:
+    return config.with_records(*(it.new for it in changes if it.host and it.has_effect))
+
+
+def _check_room(config: ClusterConfig, changes: list[Change]) -> None:
+    """Refuse a plan that the balancer would stop halfway."""
+    growth = sum((it.action == ADD) - bool(removal_time(it.new)) for it in changes)
+    if growth > 1 and len(config.records) + growth > CONFIG_MAX_PAGES:
+        count = growth + sum(not removal_time(it) for it in config.records.values())
+        if count > CONFIG_MAX_PAGES:
+            raise OverBound(f"the cluster would have {count:,} records (limit: {CONFIG_MAX_PAGES:,})")
+
+
+def check_names(world: World, changes: list[Change]) -> None:
+    """Raise Refused if some domains would take a name that is in use, or that could get no certificate."""
+    owners = world.config.domains_by_name.copy() if changes else {}
+    for name in (name for it in changes if it.old for name in it.old.names):
+        owners.pop(name, None)
+    for change in (it for it in changes if not it.new.removed_at):
+        with change.blamed():
+            check_names_free(owners, domain := change.new)
+            for name in set(domain.names).difference(change.old.names if change.old else ()):
+                _check_unreserved(name, world.status)
+            check_certifiable(world.config, domain, world.status)
+        owners |= dict.fromkeys(domain.names, domain)
+
+
+def _check_unreserved(host: str, status: ClusterStatus) -> None:
+    for gateway in status.front_ends:
+        if not gateway.is_down and is_reserved_host(host, gateway.reserved_hosts):
+            raise Refused(
+                f"{host} cannot be a domain, because the gateway {gateway.name} serves deploys, S3 or"
+                " the console at that name; choose another name, or change the gateway's --hostname"
+            )
+
+
+def _implied(
+    world: World, after: ClusterConfig, hosts: dict[str, None], asked: dict[str, Change]
+) -> Iterator[Change]:
+    """Yield the changes that the proxies and error pages of some domains need. They replace those `asked`."""
+    config = world.config
+    for proxy in (it for it in after.in_use(Proxy) if it.host in hosts):
+        domain, own = after.domains.get(proxy.host), asked.get(page := page_of(proxy))
+        change = own or Change.to(config, proxy, is_implied=True, mark=config.stored(page).mark)
+        if own is None and _ends(config, domain, proxy, asked.get(DOMAINS + proxy.host)):
+            yield Change.to(config, removed(proxy, world.now), is_implied=True, mark=change.mark)
+        elif domain is None or not (domain.prefix or domain.is_for_proxies):
+            if own or proxy.host in config.proxies:
+                with (own or asked[DOMAINS + proxy.host]).blamed():
+                    raise Refused(_lacks_domain(proxy, is_asked=bool(own)))
+        elif overtakable_rule(domain, proxy) is not None and not proxy.precedes_rules:
+            # A proxy that 0.8.0 has stored behind a rule stays there until its owner asks for it.
+            if own or not _is_hidden(config, proxy):
+                yield change._replace(new=replace(proxy, precedes_rules=True)).classified(config)
+    for error_page in (it for it in after.in_use(ErrorPage) if it.host in hosts):
+        domain = after.domains.get(error_page.host, Domain(error_page.host))
+        if not domain.rule_parts and all(it.error_page != error_page.digest for it in domain.rules):
+            yield Change.to(config, removed(error_page, world.now), is_implied=True)
+
+
+def _ends(config: ClusterConfig, domain: Domain | None, proxy: Proxy, change: Change | None) -> bool:
+    """Return True if a proxy ends with its domain, would return with it, or is taken over by a rule."""
+    if domain is None or proxy.host not in config.domains:
+        return True
+    return bool(change and not change.is_implied) and any(replaces(it, proxy) for it in domain.rules)
+
+
+def _lacks_domain(proxy: Proxy, *, is_asked: bool) -> str:
+    if is_asked:
+        return f'a proxy needs a domain that does not redirect; add [domains."{proxy.host}"]'
+    return f"no request could reach the proxy {proxy.name}; first run `dws proxy rm {shell_word(proxy.name)}`"
+
+
+def _is_hidden(config: ClusterConfig, proxy: Proxy) -> bool:
+    domain = config.domains.get(proxy.host)
+    return domain is not None and any(it.key == proxy.key for it, _ in unreachable(config, domain))
+
+
+def _check_reachable(
+    before: ClusterConfig, after: ClusterConfig, domain: Domain, asked: dict[str, Change]
+) -> None:
+    for proxy, index in unreachable(after, domain):
+        own, rule = asked.get(page_of(proxy)), domain.rules[index]
+        own = None if own and own.is_implied else own
+        if own is None and _is_hidden(before, proxy):
+            continue
+        address, source = proxy.host + proxy.path, rule_source(domain.host, index, rule)
+        if is_refusal(rule) or overtakable_rule(domain, proxy) is None:
+            text = f"no request could reach the proxy {address}, because {source} takes all of them"
+        else:
+            text = f"the proxy {address} and {source} take the same requests, so one of them would get none"
+        remedy = "narrow that rule, or remove one of the two"
+        with (own or asked[page_of(domain)]).blamed():
+            raise Refused(f"{text}; {remedy}")
+
+
+def new_relays(before: ClusterConfig, after: ClusterConfig, hosts: dict[str, None]) -> list[Proxy]:
+    """Return the proxies and login services of some domains that are new, or that have other settings."""
+
+    def relays(config: ClusterConfig) -> Iterator[Proxy]:
+        for domain in filter(None, map(config.domains.get, hosts)):
+            yield from (*proxies_of(config, domain), *logins_of(domain))
+
+    def settings(proxy: Proxy) -> Proxy:
+        return replace(proxy, changed_at=0.0, rule_number=0, label="")
+
+    known = {it.key: settings(it) for it in relays(before)}
+    return [it for it in relays(after) if known.get(it.key) != settings(it)]
+
+
+def _check_relays(world: World, after: ClusterConfig, relays: list[Proxy], asked: dict[str, Change]) -> None:
+    known = {it.key: it for it in all_relayed(world.config)}
+    if (count := len(all_relayed(after))) > max(PROXIES_MAX, len(known)):
+        raise Refused(f"the cluster would have {count} proxies (limit: {PROXIES_MAX}); remove some")
+    listeners, error_pages = _listeners(world), set(map(page_of, after.in_use(ErrorPage)))
+    for proxy in relays:
+        earlier = known[proxy.key].upstreams if proxy.key in known else ()
+        with asked[DOMAINS + proxy.host if proxy.tag else page_of(proxy)].blamed():
+            for upstream in (it for it in proxy.upstreams if it not in earlier):
+                _check_allowed(upstream, listeners)
+            if proxy.error_digest and proxy.error_page_name not in error_pages:
+                raise BadRequest(f"{proxy.name} has no such error page; give it one with `dws proxy set`")
+        if feature := _new_feature(proxy):
+            _check_nodes_serve(world.status, feature)
+
+
+def _check_allowed(upstream: ProxyUpstream, listeners: set[tuple[str, int]]) -> None:
+    address = parse_upstream(upstream.url)
+    host = _LOOPBACK if address.host == "localhost" else address.host
+    if address.scheme != UNIX and is_valid_ip(host):
+        if reason := why_forbidden(host, address.port, listeners):
+            raise Refused(f"the upstream {upstream.label} is not allowed: {reason}")
+
+
+def _listeners(world: World) -> set[tuple[str, int]]:
+    """Return the addresses and ports of the nodes. Gateways know more, and refuse those after the write."""
+    urls = [
+        (it, 1 + BEATS_OFFSET) for it in (*world.balancers, *(it.endpoint for it in world.status.balancers))
+    ]
+    urls += ((url, 1) for it in world.status.servers for url in (it.endpoint, it.http_endpoint))
+    ports = ((urlsplit(text), count) for text, count in urls)
+    return {
+        (_LOOPBACK if url.hostname == "localhost" else url.hostname, url.port + offset)
+        for url, count in ports
+        if url.hostname and url.port
+        for offset in range(count)
+    }
+
+
+def _new_feature(proxy: Proxy) -> str:
+    """Return what a node of the last release would get wrong about a proxy, or ""."""
+    values = " ".join(filter(None, (*proxy.request_headers.values(), *proxy.response_headers.values())))
+    features = {
+        "a proxy with hash_by": proxy.hash_by,
+        "a proxy that stands before a rule": proxy.precedes_rules,
+        "an error page or a secret header in a rule": proxy.tag and (proxy.error_digest or values),
+        "an upstream with a path outside of a rule": proxy.base_path and not proxy.tag,
+        "a placeholder in a proxy's header": any(it in values for it in PLACEHOLDERS),
+    }
+    return next((text for text, is_used in features.items() if is_used), "")
+
+
+def _check_nodes_serve(status: ClusterStatus, feature: str) -> None:
+    """Raise Refused if a node that serves HTTP, even one that is down, is too old for a feature."""
+    versions = {it.name: it.dws_version for it in status.servers if it.http_endpoint}
+    for name, version in (versions | {it.name: it.dws_version for it in status.front_ends}).items():
+        if refusal := old_peer_refusal(f"the node {name}", version, feature=feature):
+            raise refusal
