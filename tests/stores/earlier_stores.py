@@ -20,8 +20,9 @@ A change of format adds a file, with the same pages, and keeps the others.
 | backups-0.7.0 | 0.7.0 | `format-1` to `format-4`, of that host; the third lacks LOST_GUARD |
 | page-5-half-migrated | 0.7.0 | `from-2` and `from-3`: a `web-1` of these formats, stopped amid its rewrite |
 | page-5-quarantined | 0.7.0 | a `webserver` that has set six whole pages aside after read errors |
+| host-0.8.0 | 0.8.0 | like host-0.7.0, with rules, marks, share links and tests/releases/proxy_scene.py |
 
-The secrets in these files are public. The cluster keys of host-0.7.0 are made of the byte 0x42.
+The secrets in these files are public. The cluster keys of both whole hosts are made of the byte 0x42.
 """
 
 import tarfile
@@ -46,7 +47,9 @@ HOST_DIRECTORY = EARLIER / "host-2.tar.xz"
 WITH_FRAGMENTS = EARLIER / "page-4.tar.xz"
 #: The name, version and content of a page made of three parts.
 FRAGMENTED = "/joined", 2, b"a" * 1_100_000 + b"b" * 10 + b"c" * 300_000
-WHOLE_HOST = EARLIER / "host-0.7.0.tar.xz"
+WHOLE_HOSTS = {release: EARLIER / f"host-{release}.tar.xz" for release in ("0.7.0", "0.8.0")}
+#: The address and the first port of the upstreams of host-0.8.0. Its alerts and backups go there too.
+UPSTREAMS_AT = "127.8.0.70", 3080
 BACKUPS_OF_HOST = EARLIER / "backups-0.7.0.tar.xz"
 LOST_GUARD = "/files/guarded/_headers"
 QUARANTINED = EARLIER / "page-5-quarantined.tar.xz"

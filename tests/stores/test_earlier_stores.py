@@ -6,6 +6,7 @@ from contextlib import closing
 from itertools import count
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import dws
@@ -23,15 +24,17 @@ from dws.errors import Refused
 from dws.host.directory import HostDirectory, load_saved_settings
 from dws.host.disks import listed_paths, listed_ports
 from dws.protocol.messages import Record
-from dws.protocol.names import BACKUP_PREFIX, CONFIG_PREFIX, RESERVED_PREFIX, epoch_of
+from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX, SHARE_LINKS, epoch_of
 from dws.stores.interface import GOOD, Part, StoredRevision
 from dws.stores.pages import page_tables
 from dws.stores.pages.block_checksums import load_checksums
 from dws.stores.pages.consistency_check import look, walk
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.tenancy.records import record_kind
-from dws.tenancy.records.kind import KINDS
+from dws.tenancy.records.marks import mark_in
+from dws.tenancy.rewriting import rewritten
 from dws.web.base.transfers.download import LocalFiles, LocalPage
+from dws.web.console.services.links import Link
 from tests.stores.earlier_stores import (
     ADDED,
     ARCHIVES,
@@ -52,7 +55,7 @@ from tests.stores.earlier_stores import (
     PAGES,
     PUBLIC_TEST_KEY,
     WEBSERVERS,
-    WHOLE_HOST,
+    WHOLE_HOSTS,
     WITH_FRAGMENTS,
     WITH_HISTORY,
     unpack,
@@ -214,17 +217,42 @@ def test_half_migrated_page_store_is_readable_and_finishes_its_migration(name: s
         assert not store.damaged
 
 
-def test_host_has_a_readable_record_of_every_kind(tmp_path: Path) -> None:
-    unpack(WHOLE_HOST, tmp_path)
-    with closing(LmdbCatalogStore(tmp_path / "host" / "balancer")) as store:
-        records = [it for it in store.load() if isinstance(it, Record) and it.name.startswith(CONFIG_PREFIX)]
-    # No release has stored these kinds yet. The archive of the next one must have them.
-    unreleased = {
-        CONFIG_PREFIX + it for it in ("domain-rules/", "domain-guards/", "dns-providers/", "acme-binding")
-    }
-    assert {record_kind(it.name).prefix for it in records} == KINDS.keys() - {BACKUP_PREFIX, *unreleased}
+def records_of_host(release: str, directory: Path) -> list[Record]:
+    unpack(WHOLE_HOSTS[release], directory)
+    with closing(LmdbCatalogStore(directory / "host" / "balancer")) as store:
+        return [it for it in store.load() if isinstance(it, Record)]
+
+
+#: The kinds of record that each release has stored.
+KINDS_OF_0_7 = """
+    alerts/ alerts/state apps/ backup/key backup/lineage backup/request backup/results/manual
+    backup/results/scheduled backup/run backup/schedule buckets/ certificates/ domains/ hosts imports/ keys/
+    passwords/ proxies/ root
+"""
+KINDS_OF_0_8 = KINDS_OF_0_7 + "acme-binding dns-providers/ domain-guards/ domain-rules/"
+
+
+@pytest.mark.parametrize(("release", "kinds"), [("0.7.0", KINDS_OF_0_7), ("0.8.0", KINDS_OF_0_8)])
+def test_host_has_a_readable_record_of_every_kind(release: str, kinds: str, tmp_path: Path) -> None:
+    records = [it for it in records_of_host(release, tmp_path) if it.name.startswith(CONFIG_PREFIX)]
+    assert {record_kind(it.name).prefix for it in records} == {CONFIG_PREFIX + it for it in kinds.split()}
     typed = [it for it in records if record_kind(it.name).record_type]
     assert [it.name for it in typed if record_kind(it.name).read(it) is None] == []
+    # No metadata of that release makes this one refuse to write the record.
+    for page, record in ((it, record_kind(it.name).read(it)) for it in typed):
+        written = rewritten(page.name, page.extra, record_kind(page.name).extra_of(record), record)
+        assert mark_in(written) == mark_in(page.extra)
+
+
+def test_host_has_readable_marks_and_share_links(tmp_path: Path) -> None:
+    records = records_of_host("0.8.0", tmp_path)
+    marks = {it.name.removeprefix(CONFIG_PREFIX): mark_in(it.extra) for it in records}
+    assert marks["domains/rule.test"].file == "proxies"
+    assert marks["keys/ci"].file == marks["buckets/media"].file == "production" and marks["keys/ci"].secret
+    # The links have expired by now, so only the test of the upgrade can follow one.
+    links = {it.extra["name"]: it.extra["link"] for it in records if it.name.startswith(SHARE_LINKS)}
+    assert links.keys() == {"/files/index.html", "/files/batch/"}
+    assert {msgspec.json.decode(it, type=Link).key for it in links.values()} == {"PUBLICTESTKEY"}
 
 
 @pytest.mark.parametrize("format_number", [1, 2, 3, 4])

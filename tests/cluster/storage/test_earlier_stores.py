@@ -9,9 +9,19 @@ from botocore.exceptions import ClientError
 
 import dws
 from dws.errors import NotFound
-from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, WHOLE_HOST, unpack
+from tests.releases.proxy_scene import upstreams, wrong_responses
+from tests.stores.earlier_stores import (
+    ARCHIVES,
+    DRAINED,
+    PAGES,
+    REMOVED,
+    UPSTREAMS_AT,
+    WEBSERVERS,
+    WHOLE_HOSTS,
+    unpack,
+)
 from tests.support.launcher.launch import NodeCluster, launch
-from tests.support.waiting import WITHIN_S
+from tests.support.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -36,8 +46,19 @@ def test_a_cluster_starts_on_stores_of_an_earlier_release(tmp_path: Path, archiv
         running.check_stored("/replaced", b"the third version")
 
 
-def test_a_host_of_the_last_release_keeps_its_files_guards_and_keys(tmp_path: Path, hosts) -> None:
-    unpack(WHOLE_HOST, tmp_path)
+@pytest.fixture
+def upstream_servers():
+    with upstreams(*UPSTREAMS_AT):
+        yield
+
+
+@pytest.mark.parametrize("release", WHOLE_HOSTS)
+def test_a_host_of_an_earlier_release_keeps_its_files_guards_and_keys(
+    release: str, tmp_path: Path, request: pytest.FixtureRequest, hosts
+) -> None:
+    if release == "0.8.0":
+        request.getfixturevalue("upstream_servers")
+    unpack(WHOLE_HOSTS[release], tmp_path)
     host = hosts.new()
     (tmp_path / "host").rename(host.directory.path)
     host.start_with_all_ports()
@@ -66,6 +87,17 @@ def test_a_host_of_the_last_release_keeps_its_files_guards_and_keys(tmp_path: Pa
         assert {name: client.get(f"/files{name}") for name in PAGES} == PAGES
         kept = client.version_listing("/kept/").versions
         assert sorted(client.get(it.name, version=it.version) for it in kept) == [b"first", b"second"]
-        assert [it.kind for it in client.bulk_changes()] == ["rm"]
+        assert [it.kind for it in client.bulk_changes()] == (["rm"] if release == "0.7.0" else [])
         dws.Site(client, "/shop").rollback()
     assert requests.get(host.url, headers={"host": "shop.test"}, timeout=WITHIN_S).text == "release 1"
+    if release == "0.7.0":
+        return
+
+    until(lambda: visit("root.test", "/") == 200, "the upstreams are reachable")
+    assert wrong_responses(host.url) == {}
+    for path, user in (("/team/", "bob"), ("/drafts/", "ann")):
+        assert (visit("docs.test", path), visit("docs.test", path, user)) == (401, 200)
+    assert [visit("docs.test", it) for it in ("/team/open", "/sso/", "/moved/page-79")] == [200, 200, 301]
+    with host.client(timeout_s=WITHIN_S) as client:
+        assert [it.id for it in client.bucket("files").settings.lifecycle] == ["tagged", "plain"]
+    assert "rfc2136" in host.command("cert", "dns", "ls").stdout
