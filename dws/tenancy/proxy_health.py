@@ -38,7 +38,7 @@ class ProxyInfo(Struct, frozen=True):
     """A proxy with its health and traffic.
 
     Attributes:
-        down_at: The names of the gateways that have no usable upstream.
+        down_at: The names of the gateways that have no usable upstream, or none in some group.
         is_settled: True if all running gateways have tried every upstream, and agree on which are up.
         requests: The requests in the last 31 days, with their `sent_bytes`.
         notices: Sentences about the side effects of `add_proxy`. Other calls return none.
@@ -105,13 +105,19 @@ def proxy_info(proxy: Proxy, status: ClusterStatus, requests: int = 0, sent_byte
         _merged(upstream, [(name, reports[number]) for name, reports in views])
         for number, upstream in enumerate(proxy.upstreams)
     )
-    down_at = tuple(name for name, reports in views if not any(it.state in (UP, UNKNOWN) for it in reports))
+    down_at = tuple(name for name, reports in views if _lacks_upstream(proxy, reports))
     # A gateway may try another host's upstream before that host has learned of the proxy.
     tried = [
         tuple(it.state == UP for it in each) for _, each in views if UNKNOWN not in (it.state for it in each)
     ]
     is_settled = len(tried) == len(gateways) and len(set(tried)) <= 1
     return ProxyInfo(proxy, upstreams, down_at, is_settled, requests, sent_bytes)
+
+
+def _lacks_upstream(proxy: Proxy, reports: Iterable[UpstreamReport]) -> bool:
+    pairs = zip(proxy.upstreams, reports, strict=True)
+    usable = {upstream.group for upstream, report in pairs if report.state in (UP, UNKNOWN)}
+    return not (usable and usable.issuperset(proxy.groups))
 
 
 def _merged(upstream: ProxyUpstream, views: list[tuple[str, UpstreamReport]]) -> UpstreamInfo:

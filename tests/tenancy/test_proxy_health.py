@@ -45,6 +45,13 @@ def test_only_current_reports_of_running_gateways_count(gateways, states, state,
     assert (info.state, info.is_down, info.is_settled) == (state, state == "down", is_settled)
 
 
+@pytest.mark.parametrize(("states", "state"), [("down up up", "degraded"), ("up up down", "down")])
+def test_proxy_is_down_if_a_whole_group_is(states, state):
+    upstreams = tuple(ProxyUpstream(f"http://a:{port}", group=it) for port, it in enumerate("aab", 1))
+    proxy = Proxy("git.test", "", upstreams, changed_at=2.0, hash_by="ip")
+    assert proxy_info(proxy, status_of(gateway("one", states))).state == state
+
+
 def test_text_names_the_gateways_only_if_they_disagree():
     info = proxy_info(PROXY, status_of(gateway("one", "up down"), gateway("two", "down down")))
     assert [it.text for it in info.upstreams] == ["up from one; down from two (refused)", "refused"]

@@ -355,5 +355,6 @@ def _unhealthy(info: ProxyInfo, failing: list[UpstreamInfo], status: ClusterStat
         text = f"the proxy cannot use {len(failing)} of its {len(info.upstreams)} upstreams: {causes}"
         return notice("proxy-degraded", info.name, text, remedy)
     gateways = f"gateway{'s' * (len(info.down_at) > 1)} {', '.join(sorted(info.down_at))}"
-    text = f"the proxy has no healthy upstream, so its requests fail at the {gateways}: {causes}"
+    subject = "a group of the proxy" if info.proxy.groups else "the proxy"
+    text = f"{subject} has no healthy upstream, so its requests fail at the {gateways}: {causes}"
     return problem("proxy-down", info.name, text, remedy)
