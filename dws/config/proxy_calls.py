@@ -127,7 +127,7 @@ class ProxyCalls(SiteCalls):
         """
         if upstreams is not None and (add or remove):
             raise BadRequest("either give all upstreams, or add and remove single ones")
-        host = _split_name(name)[0]
+        host = split_name(name)[0]
         parsed = proxies.checked_upstreams(upstreams or add, host)
         world = await read_world(self, _awaited_hosts(parsed, on, default_host))
         proxy = before = _named(world.config, name)
@@ -252,7 +252,7 @@ def _awaited_hosts(upstreams: Sequence[Upstream], on: Sequence[str], default: st
     return on or ([default] if default else [])
 
 
-def _split_name(name: str) -> tuple[str, str]:
+def split_name(name: str) -> tuple[str, str]:
     """Return the host and the label in the name of a proxy, which may have a pattern or a number."""
     address, _, number = re.sub(r"(?i)^https?://", "", name.strip()).partition("#")
     host, slash, path = address.partition("/")
@@ -262,7 +262,7 @@ def _split_name(name: str) -> tuple[str, str]:
 
 def _named(config: ClusterConfig, name: str, *, is_removal: bool = False) -> Proxy:
     """Return the proxy with a name, as its owner sees it. Raises NotFound."""
-    host, label = _split_name(name)
+    host, label = split_name(name)
     candidates = proxies_of(config, domain) if (domain := config.domains.get(host)) else []
     # An earlier release could leave a proxy without its domain.
     candidates += config.in_use(Proxy) if is_removal else ()

@@ -6,6 +6,7 @@ No view holds a secret or a hash. There is no I/O.
 from collections.abc import Iterator
 from typing import Any, Final
 
+from dws.access.public_access import PublicAccess
 from dws.config.change import CHANGE, Change
 from dws.config.tables import Table, shown, table_of, toml_value
 from dws.tenancy.passwords import shown_prefix
@@ -107,6 +108,8 @@ def details_of(change: Change) -> list[str]:
     lines = [f"- {it}" for it in old if it not in kept] + [f"+ {it}" for it in new if it not in kept]
     if change.secret:
         lines.append("+ a new secret")
+    if isinstance(change.old, Bucket) and any(PublicAccess.of_policy(change.old)):
+        lines += [] if any(PublicAccess.of_policy(change.new)) else ["- the public parts of its S3 policy"]
     if isinstance(change.new, Proxy) and change.new.precedes_rules > bool(
         change.old and change.old.precedes_rules
     ):
