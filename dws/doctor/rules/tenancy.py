@@ -41,6 +41,7 @@ from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.tenancy.history import history_of
+from dws.tenancy.proxies import upstream_texts
 from dws.tenancy.proxy_health import ProxyInfo, UpstreamInfo, proxy_infos
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy
 from dws.tenancy.space import breakdown_text, quota_remedy
@@ -310,14 +311,9 @@ def proxy_findings(config: ClusterConfig, status: ClusterStatus) -> Iterator[Fin
     for proxy in config.in_use(Proxy):
         if proxy.host not in config.proxies:
             text = f"the proxy has no effect, because its domain {proxy.host} was removed or replaced"
-            add = shlex.join(["dws", "proxy", "add", proxy.name, *_targets(proxy)])
+            add = shlex.join(["dws", "proxy", "add", proxy.name, *upstream_texts(proxy)])
             remedy = f"add it again with `{add}`, or remove it: dws proxy rm {shlex.quote(proxy.name)}"
             yield notice("proxy-unused", proxy.name, text, remedy)
-
-
-def _targets(proxy: Proxy) -> list[str]:
-    """Return a proxy's upstreams as `dws proxy add` takes them."""
-    return [f"{it.group}={it.url}{proxy.base_path}".removeprefix("=") for it in proxy.upstreams]
 
 
 def _unreachable(domain: Domain, proxy: Proxy, index: int) -> Finding:
@@ -328,7 +324,7 @@ def _unreachable(domain: Domain, proxy: Proxy, index: int) -> Finding:
     if preceded_rule(domain, proxy) is not None:
         text = f"no request reaches {source}, because the proxy comes first"
     elif overtakable_rule(domain, proxy) is not None and not replaces(rule, proxy):
-        change = shlex.join(["dws", "proxy", "set", proxy.name, *_targets(proxy)])
+        change = shlex.join(["dws", "proxy", "set", proxy.name, *upstream_texts(proxy)])
         remedy = f"put it before that rule with `{change}`, or {remedy}"
     return problem("proxy-unreachable", proxy.name, text, remedy)
 
