@@ -278,6 +278,9 @@ def test_console_predicts_exactly_the_refusal_of_a_domain(shared_cluster):
         name = prepared(shared_cluster, files, None)
         found = api.ok("GET", "domain-files", host=f"{name}.test", site=f"/{name}/")
         assert (found["private"], found["needs_consent"]) == (len(files), needs_consent)
+        request = {"host": f"{name}.test", "site": f"/{name}/"}
+        hazards = api.plan("POST", "domains", **request).json["hazards"]
+        assert hazards == found["hazards"] == api.send("POST", "domains", **request).json.get("hazards", [])
 
 
 def test_s3_policy_and_acl_get_the_same_review(shared_cluster):

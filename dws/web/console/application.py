@@ -10,6 +10,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.access.policy import Action
+from dws.config.changing import plan_of
 from dws.errors import DwsError
 from dws.hazards import Unsafe
 from dws.protocol.error_table import report_of
@@ -39,6 +40,7 @@ from dws.web.console.requests.messages import (
     ISOLATED,
     Parameters,
     body_of,
+    is_dry_run,
     query_of,
     send_error,
     send_json,
@@ -130,6 +132,12 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/logs": {"GET": cluster.list_log_entries},
     "/api/hosts-behind": {"GET": cluster.hosts_behind},
 }
+#: These handlers only change the configuration, so they take `dry_run` in the query.
+_PLANNED: Final[set[Handler]] = {
+    proxies.add_proxy, proxies.set_proxy, proxies.remove_proxy, sites.add_domain, sites.remove_domain,
+    passwords.set_password, passwords.remove_password, buckets.create_bucket, buckets.set_bucket,
+    access.create_key, access.revoke_key,
+}  # fmt: skip
 
 _log = logging.getLogger("dws.console")
 
@@ -160,10 +168,15 @@ async def dispatch(call: Call) -> Document | Struct | None:
         call.caller.check(Action.ADMINISTER)
     handler, kinds = handlers[method], handlers[method].__annotations__
     # Without `query`, every parameter in the URL is unknown, and so an error.
-    query = query_of(call.request, kinds.get("query", Parameters))
+    query = query_of(call.request, kinds.get("query", Parameters), takes_dry_run=handler in _PLANNED)
+    arguments = [query] if "query" in kinds else []
     if "body" in kinds:
-        return await handler(call, await body_of(call.reader, kinds["body"]))
-    return await (handler(call, query) if "query" in kinds else handler(call))
+        arguments = [await body_of(call.reader, kinds["body"])]
+    if not (handler in _PLANNED and is_dry_run(call.request)):
+        return await handler(call, *arguments)
+    # The handler checks the grants as usual, so a plan tells its caller no more than the change would.
+    plan = await plan_of(call.client, lambda _: handler(call, *arguments))
+    return {"dry_run": True, "changes": plan.changes, "hazards": [it.document() for it in plan.hazards]}
 
 
 def operation_name(method: str, path: str) -> str:

@@ -46,6 +46,12 @@ class Api:
             content, parameters = json.dumps(parameters), {}
         return fetch(f"{self.url}/api/{quote(route)}?{urlencode(parameters)}", method, content, self.headers)
 
+    def plan(self, method, route, /, **parameters):
+        """Send a change as a dry run."""
+        if method == "DELETE":
+            return self.send(method, route, **parameters, dry_run="true")
+        return self.send(method, route, json.dumps(parameters), dry_run="true")
+
     def ok(self, method, route, content=None, /, **parameters):
         reply = self.send(method, route, content, **parameters)
         assert reply.status == 200, reply.body

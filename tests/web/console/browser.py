@@ -100,6 +100,8 @@ class Console:
         """Click the button or link with this accessible name, within the open dialog if there is one."""
 
         def clicked():
+            if self.all(".plan[aria-busy=true]"):
+                return False  # the dialog is about to change its size
             # A list may be reloaded between finding the element and clicking it.
             with suppress(StaleElementReferenceException):
                 if element := self.script(_FIND, "button, a, [type=checkbox]", label):

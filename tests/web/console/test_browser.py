@@ -401,7 +401,7 @@ def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client, buc
     console.click("Settings of bakery")
     console.choose("public", "Public: anyone can read it")
     console.choose("history", "1 day")
-    console.sees("Anyone will be able to read", "This cannot be undone")
+    console.sees("+ public = true", "This cannot be undone")
     console.click("Save")
     assert console.all("dialog[open]"), "a shorter history needs consent"
     console.control("purge").click()

@@ -77,7 +77,8 @@ def test_user_can_set_list_and_remove_passwords(signed_in, client, site, bucket,
     assert console.rows("Passwords") == [f"{bucket} (only previews)", protected]
     console.photograph("passwords")
     console.click(f"Remove the password of ann for {bucket}members/")
-    console.sees("It is the last one")
+    console.sees("Without its last user")
+    console.control("allow_public").click()
     console.confirm("Remove")
     console.sees("Removed the password")
     assert visit(MEMBERS).status == 200

@@ -239,6 +239,19 @@ def changed_proxy(it, route):
     return seen_in(it, "proxies", "name", name), lambda: it.client.set_proxy(name, timeout_s=9), request, name
 
 
+@case("PATCH proxies", "DELETE proxies")
+def renumbered_proxy_of_a_rule(it, route):
+    host = f"{it.name}.test"
+    rules = [
+        dws.Rule(path="/api/*", methods=(each,), proxy=(it.upstream,)) for each in ("GET", "PUT", "POST")
+    ]
+    it.client.add_proxy(host, [it.upstream])
+    it.client.set_domain(host, rules=rules[:2])
+    request = {"name": f"{host}/api#2"} | ({"timeout_s": 5} if route == "PATCH proxies" else {})
+    read = seen_in(it, "proxies", "name", request["name"])
+    return read, lambda: it.client.set_domain(host, rules=[rules[2], *rules[:2]]), request, host
+
+
 @case("DELETE bulk-changes")
 def later_run(it, route):
     first, later = (dws.BulkChange("rm", (it.bucket,), started_at=at) for at in (1, 2))
@@ -597,7 +610,7 @@ def test_other_dialogs_send_what_they_have_shown(console, cluster, api, client, 
     confirm_after(lambda: client.add_proxy(f"{host}/api", [upstream], on=hosts), "Remove")
     console.click("Add domain")
     console.type("host", host)
-    console.sees(f"This domain now leads to {site.bucket}")
+    console.sees("This changes nothing")
     console.photograph("move-domain")
     console.control("move").click()
     confirm_after(lambda: client.set_domain(host, hsts_s=60), "Add")

@@ -8,6 +8,7 @@ from dws.tenancy.records import page_of
 from tests.doctor.alerts.receivers import Webhook
 from tests.support.launcher.cluster import new_name
 from tests.web.console.api_client import Api
+from tests.web.console.browser import until
 
 pytestmark = pytest.mark.slow
 
@@ -75,3 +76,28 @@ def test_admin_adds_changes_protects_and_removes_a_proxy(console, cluster, clien
         console.click("Remove proxy")
         console.confirm("Remove")
         console.sees("Removed the proxy git.test", "There are no proxies yet")
+
+
+def test_forms_keep_the_groups_and_the_base_path_of_upstreams(console, cluster, client):
+    with Webhook() as upstream:
+        east, west = f"east=http://{upstream.address}/v1", "west=http://localhost:9/v1"
+        client.add_proxy("groups.test", [east, west], hash_by="cookie:account")
+        console.sign_in(cluster.admin_key)
+        console.go("proxies", name="groups.test")
+        console.sees(east, west, "cookie:account")
+        console.click("Change the settings")
+        console.type("hash_by", "header:x-account")
+        console.confirm("Save")
+        console.sees("Changed the proxy")
+        assert console.command()[-2:] == ["--hash-by", "header:x-account"]
+
+        [host] = {it.upstream.host_name for each in client.proxies() for it in each.upstreams}
+        console.click(f"Remove {west} on {host}")
+        console.confirm("Remove")
+        console.click(f"Replace {east} on {host}")
+        assert console.control("upstreams").get_property("value") == east
+        console.confirm("Replace")
+        until(lambda: not console.all("dialog"), "the dialog is closed")
+    proxy = client.remove_proxy("groups.test")
+    assert (proxy.base_path, proxy.hash_by) == ("/v1", "header:x-account")
+    assert [it.group for it in proxy.upstreams] == ["east"]

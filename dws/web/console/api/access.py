@@ -17,7 +17,7 @@ from dws.tenancy import audit
 from dws.tenancy.records import ROOT, view_of
 from dws.tenancy.validation import checked_key_name
 from dws.web.console.api.call import Call, Document
-from dws.web.console.requests.messages import Named, Parameters
+from dws.web.console.requests.messages import Named, Parameters, is_dry_run
 from dws.web.console.requests.seen import key_fact, shown
 
 _AUDIT_ENTRIES: Final = 200
@@ -83,6 +83,8 @@ async def revoke_key(call: Call, query: _Revocation) -> Document:
         if query.since is not None:
             raise BadRequest("the parameter `since` applies only with `descendants`")
         return view_of(await client.revoke_access_key(query.name, by=by))
+    if is_dry_run(call.request):
+        raise BadRequest("`dry_run` cannot be combined with `descendants`; /api/key-changes lists those keys")
     revoked: list[str] = []
     left = await revoke_descendants(
         client, query.name, query.since, keep=own.name if own else "", on_revoked=revoked.append, by=by

@@ -1,12 +1,24 @@
 """The API for the passwords that visitors need for a site, a folder or an address."""
 
+from collections.abc import Iterator
+
+from dws.access.path_patterns import Pattern
 from dws.access.policy import Action
 from dws.errors import BadName
-from dws.tenancy.passwords import PasswordInfo, checked_prefix, is_folder_prefix, password_infos, shown_prefix
+from dws.tenancy.passwords import (
+    PasswordInfo,
+    checked_prefix,
+    is_folder_prefix,
+    overlap,
+    password_infos,
+    password_prefix,
+    shown_prefix,
+)
 from dws.tenancy.proxies import host_and_path, resolved_prefix
 from dws.tenancy.records import ROOT, SitePassword, page_of
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.records.views import default_view
+from dws.tenancy.validation import unicode_host
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder
@@ -48,7 +60,20 @@ async def list_passwords(call: Call, query: Folder) -> Document:
     may_change = caller.may(Action.CHANGE_PASSWORD, path)
     folder = None if is_domain else folder_document(call, path)
     seen = shown(_fact(caller, DOMAIN_SCOPES + path if is_domain else path)) if may_change else {}
-    return {"passwords": found, "may_change": may_change, "folder": folder} | seen
+    rules = list(_password_rules(caller, path))
+    return {"passwords": found, "rules": rules, "may_change": may_change, "folder": folder} | seen
+
+
+def _password_rules(caller: Caller, path: str) -> Iterator[Document]:
+    """Describe the domains' rules that have passwords within or around a folder or an address."""
+    for domain in (it for it in caller.config.domains.values() if it.rules):
+        for number, rule in ((number, it) for number, it in enumerate(domain.rules, 1) if it.passwords):
+            if overlap(shown_prefix(password_prefix(domain, Pattern(rule.path).folder)), path):
+                yield {
+                    "address": unicode_host(domain.host) + rule.path, "number": number,
+                    "users": sorted(rule.passwords) if caller.may(Action.ADMINISTER) else None,
+                    **caller.declaration(domain),
+                }  # fmt: skip
 
 
 async def set_password(call: Call, body: _NewPassword) -> Document:

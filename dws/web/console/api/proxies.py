@@ -3,15 +3,15 @@
 from typing import Any
 from urllib.parse import quote
 
+from dws.config.proxy_calls import split_name
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.passwords import password_prefix, shown_prefix
-from dws.tenancy.proxies import checked_name
 from dws.tenancy.proxy_health import ProxyInfo
-from dws.tenancy.records import Domain, Proxy, page_of
+from dws.tenancy.records import Domain
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.sites import certificate_summary, site_url
+from dws.web.console.api.sites import certificate_summary, domain_fact, site_url
 from dws.web.console.requests.messages import Named
-from dws.web.console.requests.seen import Fact, settings_fact, shown
+from dws.web.console.requests.seen import Fact, shown
 
 
 class _Removal(Named):
@@ -33,6 +33,7 @@ class _Options(Named):
     verify_tls: bool | None = None
     tls_name: str | None = None
     error_page: str | None = None
+    hash_by: str | None = None
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -68,17 +69,17 @@ async def add_proxy(call: Call, body: _NewProxy) -> Document:
 
 
 async def set_proxy(call: Call, body: _Change) -> Document:
-    client = call.guarding(_fact(call, *checked_name(body.name)))
+    client = call.guarding(_fact(call, body.name))
     return _outcome(await client.set_proxy(**body.arguments, by=call.caller.author))
 
 
 async def remove_proxy(call: Call, query: _Removal) -> Document:
-    client = call.guarding(_fact(call, *checked_name(query.name)))
+    client = call.guarding(_fact(call, query.name))
     return {"name": (await client.remove_proxy(**query.given, by=call.caller.author)).name}
 
 
-def _fact(call: Call, host: str, path: str) -> Fact:
-    return settings_fact(call.caller.config, f"the settings of {host}{path}", [page_of(Proxy(host, path))])
+def _fact(call: Call, name: str) -> Fact:
+    return domain_fact(call, split_name(name)[0])
 
 
 def _outcome(info: ProxyInfo) -> Document:
@@ -94,6 +95,6 @@ def _domain_document(
         "site": domain.prefix or None,
         "password_path": shown_prefix(password_prefix(domain, info.proxy.path)),
         "certificate": certificate_summary(certificate),
-        **call.caller.declaration(info.proxy),
-        **shown(_fact(call, info.proxy.host, info.proxy.path)),
+        **call.caller.declaration(domain if info.proxy.rule_number else info.proxy),
+        **shown(domain_fact(call, domain.host)),
     }

@@ -198,7 +198,7 @@ async def list_domains(call: Call) -> Document:
         {
             "host": unicode_host(host), "target": it.target, "aliases": list(map(unicode_host, it.aliases)),
             "rules": [toml_value(rule_view(rule)) for rule in it.rules],
-            **call.caller.declaration(it), **shown(_domain_fact(call, host)),
+            **call.caller.declaration(it), **shown(domain_fact(call, host)),
         }
         for host, it in sorted(call.caller.config.domains.items())
     ]  # fmt: skip
@@ -206,7 +206,7 @@ async def list_domains(call: Call) -> Document:
 
 
 async def add_domain(call: Call, body: _AcceptedDomain) -> Document:
-    client = call.guarding(_domain_fact(call, checked_host(body.host))) if body.move else call.client
+    client = call.guarding(domain_fact(call, checked_host(body.host))) if body.move else call.client
     move = partial(client.set_domain, allow_losses=body.allow_losses)
     added = await (move if body.move else client.add_domain)(
         body.host, to=body.site, by=call.caller.author, allow_public=body.allow_public,
@@ -216,11 +216,12 @@ async def add_domain(call: Call, body: _AcceptedDomain) -> Document:
 
 
 async def remove_domain(call: Call, query: _RemovedHost) -> Document:
-    client, by = call.guarding(_domain_fact(call, checked_host(query.host))), call.caller.author
+    client, by = call.guarding(domain_fact(call, checked_host(query.host))), call.caller.author
     return {"host": (await client.remove_domain(query.host, by=by, allow_public=query.allow_public)).host}
 
 
-def _domain_fact(call: Call, host: str) -> Fact:
+def domain_fact(call: Call, host: str) -> Fact:
+    """Return the fact of a domain and all its proxies, whose names and removals depend on each other."""
     records = (Domain(host), *call.caller.config.proxies.get(host, ()))
     return settings_fact(call.caller.config, f"the settings of {unicode_host(host)}", map(page_of, records))
 
@@ -281,7 +282,7 @@ def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInf
         "certificate": certificate_summary(info),
         "proxies": sorted(it.name for it in proxies_of(call.caller.config, domain)),
         **call.caller.declaration(domain),
-        **shown(_domain_fact(call, domain.host)),
+        **shown(domain_fact(call, domain.host)),
     }
 
 

@@ -66,10 +66,19 @@ class Consenting(Parameters, kw_only=True):
         return {name: getattr(self, name) for name in Consenting.__struct_fields__}
 
 
-def query_of(request: Exchange, kind: type[_Struct]) -> _Struct:
+class _DryRun(Struct):
+    dry_run: bool = False
+
+
+def is_dry_run(request: Exchange) -> bool:
+    return query_of(request, _DryRun).dry_run
+
+
+def query_of(request: Exchange, kind: type[_Struct], *, takes_dry_run: bool = False) -> _Struct:
+    """Return the parameters in a request's URL. With `takes_dry_run`, leave that one to `is_dry_run`."""
     try:
         fields = parse_qsl(request.query_string, keep_blank_values=True, errors="strict")
-        query: dict[str, object] = dict(fields)
+        query: dict[str, object] = dict(it for it in fields if not (takes_dry_run and it[0] == "dry_run"))
         if "allow_secret" in query:  # the only parameter that can be repeated
             query["allow_secret"] = [value for name, value in fields if name == "allow_secret"]
         return msgspec.convert(query, kind, strict=False)

@@ -66,21 +66,25 @@ function failure(status, body) {
 }
 
 // Return a successful Response, or throw an ApiError.
-export async function open(url, {method = "GET", body, signal, token, seen} = {}) {
+export async function open(url, {method = "GET", body, signal, token, seen, isPlan} = {}) {
   const headers = {...authorization(token), ...precondition(seen), ...body && {"content-type": "application/json"}};
   const response = await fetch(url, {method, headers, signal, body: body && JSON.stringify(body)}).catch(() => {
     throw unreachable();
   });
   if (response.status === 412) refresh();
   if (!response.ok) throw failure(response.status, await response.text());
-  if (method !== "GET") announceChange();
+  if (method !== "GET" && !isPlan) announceChange();
   return response;
 }
 
 export const get = async (route, {seen, ...query} = {}) => (await open(urlOf(route, query), {seen})).json();
-export const remove = async (route, {seen, ...query}, signal) => (await open(urlOf(route, query), {method: "DELETE", signal, seen})).json();
-export const post = async (route, {seen, ...body}) => (await open(urlOf(route), {method: "POST", body, seen})).json();
-export const patch = async (route, {seen, ...body}) => (await open(urlOf(route), {method: "PATCH", body, seen})).json();
+
+// With `dry_run`, return the plan for the present state, whatever the user has seen.
+const change = method => async (route, {seen, dry_run: isPlan, ...parameters}, signal) => {
+  const [query, body] = method === "DELETE" ? [parameters] : [{}, parameters];
+  return (await open(urlOf(route, {...query, dry_run: isPlan}), {method, body, signal, isPlan, seen: isPlan ? null : seen})).json();
+};
+export const remove = change("DELETE"), post = change("POST"), patch = change("PATCH");
 
 // Return a file's metadata, or null if it does not exist.
 export async function describeFile(name, source = {}) {

@@ -18,12 +18,13 @@ export function closeIdleDialogs() {
 
 // Options:
 //   body: the dialog's content.
+//   plan: the result of `planOf`, which is shown below the content and follows the form's values.
 //   line: a function that returns the equivalent command for the form's current values.
 //   submit: the label of the main button. Without it, the dialog only shows something.
 //   cancel: the label of the button that closes the dialog.
 //   isDestructive: the main button is red, and Cancel has the focus.
 //   run: the action. It gets a signal that aborts when the user stops it. If it throws, the dialog stays open.
-export function openDialog(title, {body, line, submit, cancel = submit ? "Cancel" : "Close", isDestructive = false, run}) {
+export function openDialog(title, {body, plan, line, submit, cancel = submit ? "Cancel" : "Close", isDestructive = false, run}) {
   const twin = openDialogs().find(each => each.ariaLabel === title);
   if (twin) return twin;
   const abort = new AbortController();
@@ -67,7 +68,8 @@ export function openDialog(title, {body, line, submit, cancel = submit ? "Cancel
     if (document.activeElement === document.body) document.querySelector("h1")?.focus({preventScroll: true});
   };
   const dialog = el("dialog", {"aria-label": title, onclose, oncancel}, el("form", {class: "stack", onsubmit, oninput: showCommand, onchange: showCommand},
-    el("h2", {class: "text"}, title), body, commandBox, errorBox, actions(close, main)));
+    el("h2", {class: "text"}, title), body, plan?.box, commandBox, errorBox, actions(close, main)));
+  if (plan) dialog.addEventListener("input", plan.oninput);
   // The second half of the double click that opened the dialog must not press whatever is now under the pointer.
   dialog.addEventListener("click", event => {
     hasBeenClicked ||= event.detail < 2;

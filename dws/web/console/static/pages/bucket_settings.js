@@ -4,8 +4,9 @@ import {patch, post} from "../api.js";
 import {dws, periodArgument} from "../commands.js";
 import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
+import {planOf} from "../plan.js";
 import {checkbox, el, field, fill, input, message, reportChange, select} from "../ui.js";
-import {DAY_S, isPartlyPublic, period} from "../wording.js";
+import {DAY_S, period} from "../wording.js";
 
 const UNITS = {TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20};
 const QUOTA_FORMAT = new Intl.NumberFormat("en", {maximumSignificantDigits: 6, useGrouping: false});
@@ -57,24 +58,21 @@ export function newBucketDialog() {
 }
 
 export function bucketSettingsDialog(bucket) {
-  const form = settingsForm(bucket), consequences = el("div", {class: "stack", hidden: true}), asking = consent("allow_public");
-  const line = () => dws("bucket", "set", form.flags(), bucket.name.startsWith("-") ? bucket.path : bucket.name);
-  const showConsequences = () => {
-    const changed = form.changes();
-    const isShorter = length(changed.history_s) < length(bucket.history_s);
-    const deleted = changed.history_s ? `the versions that were replaced or deleted more than ${period(changed.history_s)} ago` : "all earlier versions";
-    fill(consequences,
-      changed.public && message("warn", bucket.password_for ? `Anyone with a password will be able to read the files in ${bucket.name}.`
-        : `Anyone will be able to read every file in ${bucket.name}${bucket.has_inner_passwords ? " that has no password" : ""}.`),
-      "public" in changed && (isPartlyPublic(bucket) || bucket.listable) && message("warn", "This replaces the bucket's S3 policy."),
-      isShorter && message("warn", checkbox(`Delete ${deleted}. This cannot be undone.`, input("purge", {type: "checkbox", required: true}))));
-    consequences.hidden = !consequences.children.length;
+  const form = settingsForm(bucket), purge = el("div", {hidden: true}), hasChanges = () => Object.keys(form.changes()).length > 0;
+  const plan = planOf(more => patch("buckets", {name: bucket.path, seen: bucket.seen, ...form.changes(), ...more}), hasChanges);
+  const line = () => dws("bucket", "set", form.flags(), plan.flags(), bucket.name.startsWith("-") ? bucket.path : bucket.name);
+  form.history.onchange = () => {
+    const historyS = form.changes().history_s;
+    const deleted = historyS ? `the versions that were replaced or deleted more than ${period(historyS)} ago` : "all earlier versions";
+    const agreed = input("purge", {type: "checkbox", required: true, oninput: event => event.stopPropagation()});
+    purge.hidden = !(length(historyS) < length(bucket.history_s));
+    fill(purge, !purge.hidden && message("warn", checkbox(`Delete ${deleted}. This cannot be undone.`, agreed)));
   };
   openDialog(`Settings of ${bucket.name}`, {
-    body: [el("div", {class: "stack", onchange: showConsequences}, form.controls), consequences, asking.box], line, submit: "Save",
+    body: [form.controls, purge], plan, line, submit: "Save",
     run: async () => {
-      if (!Object.keys(form.changes()).length) return;
-      await asking.run(answer => patch("buckets", {name: bucket.path, seen: bucket.seen, ...form.changes(), ...answer}));
+      if (!hasChanges()) return;
+      await plan.run();
       reportChange(`Changed the settings of ${bucket.name}.`, {line: line()});
     },
   });

@@ -2,11 +2,11 @@
 
 import {get, post, remove} from "../api.js";
 import {dws} from "../commands.js";
-import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, loader, table} from "../lists.js";
 import {live} from "../live.js";
-import {actions, button, card, checkbox, command, declared, el, field, fill, input, link, message, note, pill, reportChange, siteLink, sub, text} from "../ui.js";
+import {planOf} from "../plan.js";
+import {actions, button, card, checkbox, command, declared, el, field, input, link, note, pill, reportChange, siteLink, sub, text} from "../ui.js";
 import {date} from "../wording.js";
 
 export const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
@@ -22,10 +22,10 @@ export const retryButton = (host, certificate) => certificate?.retry_at && butto
 
 export function domainsCard(session, site) {
   const proxyNote = name => sub(["a proxy answers ", session.is_admin ? link(name, "proxies", {name}) : name]);
-  const row = ({host, url, prefix, redirect_to: target, certificate, proxies, ...domain}) => [
+  const row = ({host, url, redirect_to: target, certificate, proxies, ...domain}) => [
     [url ? siteLink(host, url) : text(host), sub(target && `redirects to ${target}`), proxies.map(proxyNote), declared(domain)],
     certificatePill(certificate), certificateDetails(session, certificate),
-    session.is_admin && actions(retryButton(host, certificate), button("Remove", () => removeDialog(host, target ?? prefix, proxies, domain.seen), "quiet red", host)),
+    session.is_admin && actions(retryButton(host, certificate), button("Remove", () => removeDialog(host, domain.seen), "quiet red", host)),
   ];
   const list = ({domains, redirects}) =>
     table(["Domain", "Certificate", "Details", BUTTONS], [...domains, ...redirects].map(row), "This site has no domain.");
@@ -49,38 +49,29 @@ async function retry(host) {
 }
 
 async function addDialog(site) {
-  const {domains} = await get("domains"), current = note();
-  const existing = () => domains.find(each => each.host === host.value.trim().toLowerCase());
-  const oninput = () => fill(current, existing() && `This domain now leads to ${existing().target}.`);
-  const host = input("host", {required: true, placeholder: "www.example.org", oninput});
-  const move = input("move", {type: "checkbox"});
-  const line = () => dws("domain", move.checked ? "set" : "add", host.value.trim() || "HOST", "--to", site);
-  const asking = consent("allow_public");
+  const {domains} = await get("domains");
+  const host = input("host", {required: true, placeholder: "www.example.org"}), move = input("move", {type: "checkbox"});
+  const seen = () => domains.find(each => each.host === host.value.trim().toLowerCase())?.seen;
+  const plan = planOf(more => post("domains", {host: host.value, site, move: move.checked, seen: seen(), ...more}), () => host.value.trim());
+  const line = () => dws("domain", move.checked ? "set" : "add", host.value.trim() || "HOST", "--to", site, plan.flags());
   openDialog(`Add a domain to ${site}`, {
     body: [
-      field("Host name", host, "Point its DNS record at a gateway."), current,
+      field("Host name", host, "Point its DNS record at a gateway."),
       checkbox("Move it here from another folder", move, "It keeps its proxies and passwords."),
-      note("A domain publishes the site, even in a private bucket. Passwords apply there too."), asking.box,
+      note("A domain publishes the site, even in a private bucket. Passwords apply there too."),
     ],
-    line, submit: "Add",
-    run: async () => {
-      const added = await asking.run(answer => post("domains", {host: host.value, site, move: move.checked, seen: existing()?.seen, ...answer}));
-      reportChange(`Added the domain ${added.host}.`, {line: line()});
-    },
+    plan, line, submit: "Add",
+    run: async () => reportChange(`Added the domain ${(await plan.run()).host}.`, {line: line()}),
   });
 }
 
-function removeDialog(host, target, proxies, seen) {
-  const asking = consent("allow_public"), line = () => dws("domain", "rm", host, asking.flags());
+function removeDialog(host, seen) {
+  const plan = planOf(more => remove("domains", {host, seen, ...more})), line = () => dws("domain", "rm", host, plan.flags());
   openDialog(`Remove ${host}?`, {
-    body: [
-      el("p", {class: "text"}, `Visitors will no longer reach ${target} on this domain. No files are deleted, and you can add it again.`),
-      proxies.length > 0 && message("warn", text(`These proxies and their settings are removed with it: ${proxies.join(", ")}.`)),
-      asking.box,
-    ],
-    line, submit: "Remove", isDestructive: true,
+    body: el("p", {}, "No files are deleted."),
+    plan, line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await asking.run(answer => remove("domains", {host, seen, ...answer}));
+      await plan.run();
       reportChange(`Removed the domain ${host}.`, {line: line()});
     },
   });

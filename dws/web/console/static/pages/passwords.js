@@ -5,6 +5,7 @@ import {dws} from "../commands.js";
 import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, loader, table} from "../lists.js";
+import {planOf} from "../plan.js";
 import {actions, button, card, checkbox, command, declared, el, field, fill, input, message, note, reportChange, sub, text} from "../ui.js";
 import {date, hasVisitors} from "../wording.js";
 
@@ -14,14 +15,16 @@ const scopeOf = ({path, previews}) => previews ? `the previews of ${path}` : pat
 
 export function passwordsCard(path, {isSite = false, isProxy = false}) {
   const controls = actions();
-  const list = loader(() => get("passwords", {path}), ({passwords, folder, seen, may_change: mayChange}) => {
+  const list = loader(() => get("passwords", {path}), ({passwords, rules, folder, seen, may_change: mayChange}) => {
     fill(controls, mayChange && button("Set password", () => setDialog(path, passwords, {seen, isSite, isProxy, isPrivate: !isProxy && !hasVisitors(folder)})));
     const row = each => [
       [text(each.previews ? `${each.path} (only previews)` : each.path), each.urls.map(url => sub(url)), declared(each)],
       text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
-      each.user && actions(button("Remove", () => removeDialog(each, passwords), "quiet red", `the password of ${each.user} for ${scopeOf(each)}`)),
+      each.user && actions(button("Remove", () => removeDialog(each), "quiet red", `the password of ${each.user} for ${scopeOf(each)}`)),
     ];
-    return passwords.length ? table(COLUMNS, passwords.map(row)) : note("None is set here. ", folder && "Any passwords in _headers or netlify.toml files still apply.");
+    const ruleRow = rule => [[text(rule.address), sub(`rule ${rule.number} of the domain`), declared(rule)], text(rule.users?.join(", ") ?? "not shown to your key"), "", ""];
+    const rows = [...passwords.map(row), ...rules.map(ruleRow)];
+    return rows.length ? table(COLUMNS, rows) : note("None is set here. ", folder && "Any passwords in _headers or netlify.toml files still apply.");
   });
   return card("Passwords", controls, list, isSite && command(dws("password", "ls")));
 }
@@ -50,19 +53,14 @@ function setDialog(path, passwords, {seen, isSite, isProxy, isPrivate}) {
   });
 }
 
-function removeDialog(removed, passwords) {
-  const {path, user, previews, seen} = removed, line = () => dws("password", "rm", path, user, previews && "--previews", isLast && "--allow-public");
-  const isLast = !passwords.some(each => each !== removed && each.path === path && each.previews === previews);
-  const asking = consent("allow_public");
+function removeDialog(removed) {
+  const {path, user, previews, seen} = removed, plan = planOf(more => remove("passwords", {path, user, previews, seen, ...more}));
+  const line = () => dws("password", "rm", path, user, previews && "--previews", plan.flags());
   openDialog(`Remove the password of ${user}?`, {
-    body: [
-      el("p", {class: "text"}, `This password will no longer open ${scopeOf(removed)}.`),
-      isLast && message("warn", "It is the last one. Whatever is public or has a domain there will be open to anyone, unless another password or a _headers file protects it."),
-      asking.box,
-    ],
-    line, submit: "Remove", isDestructive: true,
+    body: el("p", {class: "text"}, `This password will no longer open ${scopeOf(removed)}.`),
+    plan, line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await asking.run(answer => remove("passwords", {path, user, previews, allow_public: isLast, seen, ...answer}));
+      await plan.run();
       reportChange(`Removed the password of ${user} for ${scopeOf(removed)}.`, {line: line()});
     },
   });

@@ -16,12 +16,14 @@ const COLUMNS = ["Proxy", "State", ["Upstreams", "over"], ["Requests", NUMBER], 
 const STATE_TONES = {up: "good", degraded: "warn", down: "bad", forbidden: "bad"};
 
 export const statePill = ({state}) => pill(state, STATE_TONES[state]);
-export const upstreamLabel = ({url, host}) => host ? `${url} on ${host}` : url;
+// An upstream as the forms and the commands take it.
+export const upstreamAddress = ({group, url}, proxy) => `${group ? `${group}=` : ""}${url}${proxy.base_path}`;
+export const upstreamLabel = (upstream, proxy) => upstreamAddress(upstream, proxy) + (upstream.host ? ` on ${upstream.host}` : "");
 
 const row = proxy => [
   [link(proxy.name, "proxies", {name: proxy.name}), declared(proxy)],
   [statePill(proxy), " ", TONES[proxy.certificate?.state] === "bad" && pill(`certificate ${proxy.certificate.state}`, "bad")],
-  proxy.upstreams.map(each => el("div", {}, text(upstreamLabel(each)), sub(each.state !== "up" && `${each.state}${each.text && ": "}${each.text}`))),
+  proxy.upstreams.map(each => el("div", {}, text(upstreamLabel(each, proxy)), sub(each.state !== "up" && `${each.state}${each.text && ": "}${each.text}`))),
   count(proxy.requests), bytes(proxy.sent_bytes),
 ];
 
@@ -40,12 +42,12 @@ export function proxiesPage() {
 }
 
 // Return the fields for new upstreams, and functions that return their values.
-export function upstreamsForm(hosts) {
-  const addresses = input("upstreams", {required: true, placeholder: "localhost:3000"});
+export function upstreamsForm(hosts, value = "") {
+  const addresses = input("upstreams", {required: true, placeholder: "localhost:3000", value});
   const host = select("on", [["", "Every host can reach this address"], ...hosts.map(each => [each, each])]);
   return {
     body: [
-      field("Upstreams", addresses, "A URL, HOST:PORT, a container's name or unix:PATH. Separate several with spaces; they take turns."),
+      field("Upstreams", addresses, "A URL, HOST:PORT, a container's name or unix:PATH. Separate several with spaces; they take turns. GROUP=ADDRESS/PATH adds a group and a base path."),
       hosts.length > 1 && field("Runs on", host, "Choose the host for localhost, a container or a socket."),
     ],
     upstreams: () => addresses.value.split(/[\s,]+/).filter(Boolean),
@@ -55,7 +57,7 @@ export function upstreamsForm(hosts) {
 
 // Say what the gateways found when they tried the upstreams.
 export function reportTrial(outcome, proxy, line) {
-  const found = each => `${upstreamLabel(each)} ${each.state === "unknown" ? "has not been tried yet" : `is ${each.state}`}${each.text && ": "}${each.text}`;
+  const found = each => `${upstreamLabel(each, proxy)} ${each.state === "unknown" ? "has not been tried yet" : `is ${each.state}`}${each.text && ": "}${each.text}`;
   const [healthy, others] = [true, false].map(isUp => proxy.upstreams.filter(each => (each.state === "up") === isUp).map(found));
   notify(text([outcome, ...healthy].join("\n")), {line, more: [...others, ...proxy.warnings]});
 }

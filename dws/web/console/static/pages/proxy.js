@@ -2,17 +2,17 @@
 
 import {patch, remove} from "../api.js";
 import {dws, flagsFor} from "../commands.js";
-import {consent} from "../consent.js";
 import {bytes, many} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, emptyState, table} from "../lists.js";
 import {live} from "../live.js";
+import {planOf} from "../plan.js";
 import {hrefOf, navigate, refresh} from "../routing.js";
 import {actions, button, card, details, el, fill, heading, link, message, notify, siteLink, text} from "../ui.js";
 import {period} from "../wording.js";
 import {certificateDetails, certificatePill, retryButton} from "./domains.js";
 import {passwordsCard} from "./passwords.js";
-import {reportTrial, statePill, upstreamLabel, upstreamsForm} from "./proxies.js";
+import {reportTrial, statePill, upstreamAddress, upstreamLabel, upstreamsForm} from "./proxies.js";
 import {headerLines, optionsForm} from "./proxy_options.js";
 
 export function proxyPage({session, parameters: {name}}) {
@@ -24,7 +24,7 @@ export function proxyPage({session, parameters: {name}}) {
       fill(buttons);
       return emptyState("There is no such proxy.");
     }
-    fill(buttons, button("Remove proxy", () => removeDialog(proxy, proxies), "red"), proxy.url && siteLink("Visit", proxy.url, "button"));
+    fill(buttons, button("Remove proxy", () => removeDialog(proxy), "red"), proxy.url && siteLink("Visit", proxy.url, "button"));
     return [
       proxy.down_at.length > 0 && message("bad", text(`No upstream is healthy, so visitors get an error page from ${proxy.down_at.join(", ")}.`)),
       upstreamsCard(proxy, hosts), settingsCard(proxy), passwords ??= passwordsCard(proxy.password_path, {isProxy: true}), domainCard(session, proxy),
@@ -47,7 +47,7 @@ function changeDialog(title, {name, seen}, {parameters, flags, ...dialog}) {
 }
 
 function upstreamsDialog(proxy, hosts, {replaces = false} = {}) {
-  const form = upstreamsForm(hosts);
+  const form = upstreamsForm(hosts, replaces ? upstreamAddress(proxy.upstreams[0], proxy) : "");
   changeDialog(`${replaces ? "Replace the upstream of" : "Add upstreams to"} ${proxy.name}`, proxy, {
     body: form.body, submit: replaces ? "Replace" : "Add",
     parameters: () => ({[replaces ? "upstreams" : "add"]: form.upstreams(), on: form.on()}),
@@ -56,18 +56,18 @@ function upstreamsDialog(proxy, hosts, {replaces = false} = {}) {
 }
 
 function removeUpstreamDialog(proxy, upstream) {
-  const on = upstream.host ? [upstream.host] : [];
+  const on = upstream.host ? [upstream.host] : [], address = upstreamAddress(upstream, proxy);
   changeDialog("Remove this upstream?", proxy, {
-    body: el("p", {class: "text"}, `${upstreamLabel(upstream)} will get no more requests.`), submit: "Remove", isDestructive: true,
-    parameters: () => ({remove: [upstream.url], on}), flags: () => ["--remove", upstream.url, flagsFor("--on", on)],
+    body: el("p", {class: "text"}, `${upstreamLabel(upstream, proxy)} will get no more requests.`), submit: "Remove", isDestructive: true,
+    parameters: () => ({remove: [address], on}), flags: () => ["--remove", address, flagsFor("--on", on)],
   });
 }
 
 function upstreamsCard(proxy, hosts) {
   const row = each => [
-    text(upstreamLabel(each)), statePill(each), each.text && text(each.text),
-    actions(proxy.upstreams.length > 1 ? button("Remove", () => removeUpstreamDialog(proxy, each), "quiet red", upstreamLabel(each))
-      : button("Replace", () => upstreamsDialog(proxy, hosts, {replaces: true}), "quiet", upstreamLabel(each))),
+    text(upstreamLabel(each, proxy)), statePill(each), each.text && text(each.text),
+    actions(proxy.upstreams.length > 1 ? button("Remove", () => removeUpstreamDialog(proxy, each), "quiet red", upstreamLabel(each, proxy))
+      : button("Replace", () => upstreamsDialog(proxy, hosts, {replaces: true}), "quiet", upstreamLabel(each, proxy))),
   ];
   return card("Upstreams", button("Add upstream", () => upstreamsDialog(proxy, hosts)),
     table(["Upstream", "State", ["Details", "over"], BUTTONS], proxy.upstreams.map(row)));
@@ -80,6 +80,7 @@ function settingsCard(proxy) {
     ["Health check", proxy.health_path || "only connects"],
     Boolean(proxy.health_body) && ["Healthy responses contain", proxy.health_body],
     proxy.path && ["Prefix", `${proxy.path} is ${proxy.strip_prefix ? "stripped" : "passed on"}`],
+    Boolean(proxy.hash_by) && ["Chooses the upstream by", proxy.hash_by],
     ["Compression", proxy.compress ? "on" : "off"],
     ["Timeout", Number.isInteger(proxy.timeout_s) ? period(proxy.timeout_s) : `${proxy.timeout_s} seconds`],
     ["Largest body", proxy.body_max_bytes ? bytes(proxy.body_max_bytes) : "no limit"],
@@ -97,18 +98,13 @@ const domainCard = (session, {host, site, certificate, requests, sent_bytes: sen
     ["Last 31 days", `${many(requests, "request", "requests")}, ${bytes(sentBytes)} sent`],
   ]));
 
-function removeDialog({name, host, site, seen}, proxies) {
-  const line = () => dws("proxy", "rm", name), isLast = proxies.filter(each => each.host === host).length === 1;
-  const asking = consent("allow_public");
+function removeDialog({name, seen}) {
+  const plan = planOf(more => remove("proxies", {name, seen, ...more})), line = () => dws("proxy", "rm", name, plan.flags());
   openDialog(`Remove the proxy ${name}?`, {
-    body: [
-      el("p", {class: "text"}, "Visitors will no longer reach its upstreams. ", !site && isLast && `The domain ${host} is removed with it.`),
-      site && message("warn", text(`Any files that the site ${site} has at this path will be served again.`)),
-      asking.box,
-    ],
-    line, submit: "Remove", isDestructive: true,
+    body: el("p", {}, "Its requests will get whatever else the domain has at this path."),
+    plan, line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await asking.run(answer => remove("proxies", {name, seen, ...answer}));
+      await plan.run();
       navigate(hrefOf("proxies"));
       notify(`Removed the proxy ${name}.`, {line: line()});
     },

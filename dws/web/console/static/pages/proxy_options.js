@@ -5,7 +5,7 @@ import {checkbox, el, field, input} from "../ui.js";
 
 export const DEFAULTS = {
   health_path: "", timeout_s: 3600, strip_prefix: false, compress: true, body_max_bytes: 0, verify_tls: true,
-  tls_name: "", request_headers: {}, response_headers: {},
+  tls_name: "", hash_by: "", request_headers: {}, response_headers: {},
 };
 
 const MIB = 2 ** 20;
@@ -29,7 +29,7 @@ export function optionsForm(current, {isOpen = false} = {}) {
   const number = (name, value, attributes) => input(name, {type: "number", step: "any", min: "0", value, ...attributes});
   const area = name => el("textarea", {name, rows: "2", spellcheck: "false", autocapitalize: "off"}, headerLines(current[name]));
   const health = input("health_path", {value: current.health_path, placeholder: "/health"});
-  const tlsName = input("tls_name", {value: current.tls_name});
+  const tlsName = input("tls_name", {value: current.tls_name}), hashBy = input("hash_by", {value: current.hash_by, placeholder: "cookie:session"});
   const timeout = number("timeout_s", String(current.timeout_s), {required: true});
   const limit = number("body_max", String(current.body_max_bytes / MIB || ""));
   const strip = box("strip_prefix"), compress = box("compress"), verify = box("verify_tls"), noPage = box("no_error_page");
@@ -39,7 +39,7 @@ export function optionsForm(current, {isOpen = false} = {}) {
   const changes = () => {
     const values = {
       health_path: health.value.trim(), timeout_s: Number(timeout.value), strip_prefix: strip.checked, compress: compress.checked,
-      body_max_bytes: Math.ceil(limit.value * MIB), verify_tls: verify.checked, tls_name: tlsName.value.trim(),
+      body_max_bytes: Math.ceil(limit.value * MIB), verify_tls: verify.checked, tls_name: tlsName.value.trim(), hash_by: hashBy.value.trim(),
     };
     const changed = Object.fromEntries(Object.entries(values).filter(([name, value]) => value !== current[name]));
     const sides = SIDES.map(side => [`${side}_headers`, current[`${side}_headers`], rulesIn(headers[side].value)]);
@@ -55,7 +55,7 @@ export function optionsForm(current, {isOpen = false} = {}) {
     return [
       "health_path" in changed && ["--health", changed.health_path || "off"], changed.timeout_s && ["--timeout", `${changed.timeout_s}s`],
       toggle("strip-prefix", changed.strip_prefix), toggle("compress", changed.compress), toggle("verify-tls", changed.verify_tls),
-      "tls_name" in changed && ["--tls-name", changed.tls_name || "off"],
+      "tls_name" in changed && ["--tls-name", changed.tls_name || "off"], "hash_by" in changed && ["--hash-by", changed.hash_by || "off"],
       "body_max_bytes" in changed && ["--max-body", changed.body_max_bytes || "off"],
       flagsFor("--forget-header", changed.forget_headers ?? []),
       SIDES.flatMap(side => changed[`${side}_headers`].flatMap(([name, value]) =>
@@ -81,6 +81,7 @@ export function optionsForm(current, {isOpen = false} = {}) {
       checkbox("Compress text", compress),
       checkbox("Verify the certificates of https:// upstreams", verify),
       field("TLS name", tlsName, "The name in those certificates, if it differs from the upstream's address."),
+      field("Choose the upstream by", hashBy, "Requests with the same value get the same upstream or group. Leave it empty to let the upstreams take turns."),
       field("Timeout in seconds", timeout, "How long an upstream may take to start its response."),
       field("Largest request body in MiB", limit, "Leave it empty for no limit."),
       field("Request headers", headers.request, "One per line: “Name: value” sets a header, and “-Name” removes it. The values cannot be shown again."),
