@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from dws.access.visibility import visibility
 from dws.doctor.rules.findings import Finding, problem
 from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
 from dws.protocol.names import normalize_prefix
@@ -68,6 +69,8 @@ def replacement(
     words += ["--hash-by", groups[0].hash_by] if groups else []
     words += ["--strip-prefix"] * any(it.strip_prefix for it in served)
     domains = [it for it in config.domains.values() if it.prefix and prefix.startswith(it.prefix)]
+    # A domain for `/` does not publish the private buckets, and must not begin to through a proxy.
+    domains = [it for it in domains if it.prefix != ROOT or visibility(config, prefix, it.host).is_open]
     existing = {it.name for it in all_proxies(config)}
     commands = []
     for domain in sorted(domains, key=lambda it: it.host):

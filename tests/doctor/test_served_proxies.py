@@ -5,7 +5,7 @@ import pytest
 from dws.doctor import served_proxies as module
 from dws.doctor.served_proxies import leftover_findings, served_proxies
 from dws.protocol.messages import AppGroupStatus
-from dws.tenancy.records import Domain, Proxy
+from dws.tenancy.records import Bucket, Domain, Proxy
 from tests.doctor.rules.test_cluster import status
 from tests.support.app_processes import app
 from tests.tenancy.test_config import config_of
@@ -40,6 +40,7 @@ def remedies(records, **fields):
         ),
         ("a:1 --at /shop --group east", [SHOP], GROUPS, "then run `dws app-group rm /shop/ east west`"),
         ("a:1 --at /api", [SHOP], [], "`dws proxy add HOST/api http://a:1` (if /api/ is private"),
+        ("a:1 --at /own", [Domain("a.test", "/"), Bucket("own", public=False)], [], "add HOST/own "),
         ("a:1 --at /", [Domain("a.test", "/")], [], "`dws domain rm a.test`, `dws proxy add a.test "),
     ],
 )  # fmt: skip
