@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from dws.errors import BadName, BadRequest, Refused
 from dws.primitives.units import period_text
-from dws.protocol.addresses import is_valid_ip, url_path
+from dws.protocol.addresses import is_valid_ip
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, MIB, UPSTREAMS_MAX
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.names import checked_site, setting_error
@@ -85,7 +85,7 @@ def checked_proxy(proxy: Proxy) -> Proxy:
     if not proxy.health_body.isprintable():
         raise BadRequest(f"invalid health body {proxy.health_body[:80]!r}: expected one line of text")
     if proxy.health_body and not proxy.health_path.strip():
-        proxy = replace(proxy, health_path="/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
+        proxy = replace(proxy, health_path=proxy.home)
     health_path, tls_name = checked_health_path(proxy.health_path), _checked_tls_name(proxy)
     proxy = replace(proxy, upstreams=upstreams, health_path=health_path, tls_name=tls_name)
     size_bytes = len(extra_of(proxy)[DOCUMENT].encode())

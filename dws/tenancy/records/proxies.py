@@ -5,6 +5,7 @@ from typing import Annotated, Final
 from blake3 import blake3
 from msgspec import Meta, Struct
 
+from dws.protocol.addresses import url_path
 from dws.protocol.limits import PROXY_TIMEOUT_S, UPSTREAMS_MAX
 from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
@@ -113,6 +114,11 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
     def groups(self) -> tuple[str, ...]:
         """The groups among which its accounts are divided, if any."""
         return tuple(sorted({it.group for it in self.upstreams if it.group}))
+
+    @property
+    def home(self) -> str:
+        """The path that its upstreams get for a request for its own address."""
+        return self.base_path + ("/" if self.strip_prefix else url_path(f"{self.path}/"))
 
     @property
     def scope(self) -> str:

@@ -21,7 +21,6 @@ from typing import Final, Protocol, TypeVar
 from msgspec import Struct
 
 from dws.errors import BadRequest
-from dws.protocol.addresses import url_path
 from dws.protocol.app_streams import PART_MIN_BYTES, can_reconnect, is_event_stream
 from dws.protocol.limits import KIB
 from dws.protocol.messages import DOWN, UNKNOWN, UP, UpstreamReport
@@ -243,7 +242,7 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
     Without a health path, it is enough that a connection stays open. With `asks`, the report then also
     describes the answer to a request for the proxy's own path.
     """
-    target = proxy.health_path or _home_of(proxy)
+    target = proxy.health_path or proxy.home
     try:
         head = _probe_head(proxy, upstream, target)
         connection = await connect(proxy, upstream)
@@ -270,14 +269,10 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
 async def _home_status(proxy: Proxy, upstream: ProxyUpstream, connect: Connect) -> int:
     """Return the status with which an upstream answers a request for the proxy's own path, or 0."""
     with suppress(HttpError, NotConnected):
-        head = _probe_head(proxy, upstream, target := _home_of(proxy))
+        head = _probe_head(proxy, upstream, proxy.home)
         with closing(await connect(proxy, upstream)) as connection:
-            return (await _ask(connection, head, target, min(proxy.timeout_s, _CHECK_TIMEOUT_S)))[0]
+            return (await _ask(connection, head, proxy.home, min(proxy.timeout_s, _CHECK_TIMEOUT_S)))[0]
     return 0
-
-
-def _home_of(proxy: Proxy) -> str:
-    return proxy.base_path + ("/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
 
 
 def _probe_head(proxy: Proxy, upstream: ProxyUpstream, target: str) -> bytes:
