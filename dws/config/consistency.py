@@ -195,6 +195,7 @@ def _listeners(world: World) -> set[tuple[str, int]]:
         (it, 1 + BEATS_OFFSET) for it in (*world.balancers, *(it.endpoint for it in world.status.balancers))
     ]
     urls += ((url, 1) for it in world.status.servers for url in (it.endpoint, it.http_endpoint))
+    urls += ((url, 1) for it in world.status.front_ends for url in it.services.values())
     ports = ((urlsplit(text), count) for text, count in urls)
     return {
         (_LOOPBACK if url.hostname == "localhost" else url.hostname, url.port + offset)

@@ -113,16 +113,15 @@ def ownership_hazards(file: File, config: ClusterConfig, changes: list[Change]) 
     if others := [f"{_label(it)} (by {owner})" for it, owner in owners if owner != file.name]:
         remedy = "leave them to their file"
         yield Hazard(ErrorReason.LOSS, "another file declares these records", others, remedy, "take_over")
-    changes = [it for it in changes if it.old and it.has_effect and not it.is_implied]
-    dropped = [*_dropped_tables(file, changes), *_dropped_addresses(config, changes)]
-    if dropped:
+    changes = [it for it in changes if it.has_effect and not it.is_implied]
+    if dropped := [*_dropped_tables(file, changes), *_dropped_addresses(config, changes)]:
         yield Hazard(ErrorReason.OUTAGE, "the file no longer declares", dropped, "put them back", "prune")
 
 
 def _dropped_tables(file: File, changes: list[Change]) -> Iterator[str]:
     """Yield the tables and the keys whose absence takes something offline, or ends a protection."""
     given = {it.place: it.keys for it in file.entries}
-    for change in changes:
+    for change in (it for it in changes if it.old):
         [section] = (it for it in SECTIONS.values() if isinstance(change.old, it.record_type))
         if change.action == REMOVE and section.needs_prune:
             yield _label(change)

@@ -82,8 +82,7 @@ def test_unreadable_settings_keep_locks_but_neither_publish_nor_delete():
     ],
 )
 def test_bucket_that_is_more_public_than_the_source_is_found(here, source, domain, has_keys, cause):
-    config = ClusterConfig()
-    config.domains["b.test"] = Domain("b.test", domain)
+    config = ClusterConfig().with_records(Domain("b.test", domain))
     found = exposure(config, here, source, has_keys=has_keys)
     assert cause in found and bool(cause) == bool(found)
 

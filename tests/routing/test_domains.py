@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from dws.errors import BadRequest, Refused
 from dws.routing.review import rule_hazards
 from dws.routing.validation import RuleError, checked_domain
-from dws.tenancy.proxies import served_prefix
+from dws.tenancy.proxies import check_names_free, served_prefix
 from dws.tenancy.records import Bucket, Domain, HostCertificate, ProxyUpstream, Rule, SitePassword, view_of
 from dws.tenancy.records.domains import split_domain
 from tests.tenancy.test_config import config_of
@@ -109,7 +109,7 @@ def test_alias_is_served_with_its_certificate_and_belongs_to_one_domain():
     assert list(config.certificates) == ["www.shop.test"]
     for host, aliases in (("www.shop.test", ()), ("b.test", ("www.shop.test",)), ("b.test", ("shop.test",))):
         with pytest.raises(Refused, match="alias"):
-            checked(Domain(host, "/b/", aliases=aliases), domain)
+            check_names_free(config.domains_by_name, Domain(host, "/b/", aliases=aliases))
 
 
 def test_view_of_a_rule_has_no_secret():

@@ -39,6 +39,7 @@ THROUGH_TUNNEL = {
         "bucket rm none", "bulk abandon none", "cert renew none.test", "cert rm none.test",
         "domain rm none.test", "mv /shop/none /shop/b", "password rm /none --yes", "rm /shop/none",
         "access-key unrestrict none", "proxy rm none.test", "proxy set none.test :3000",
+        "proxy move none other",
         "access-key set none --read /shop", "cert root", "cert bind --remove", "cert dns rm none.test",
     ],
     exits.FAILED: [
