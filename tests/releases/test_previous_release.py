@@ -1,22 +1,35 @@
 """Hosts of the previous release, installed from the git history, are upgraded while they serve."""
 
+import json
 import os
 import subprocess
 import sys
+from collections.abc import Mapping
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 import requests
 
 import dws
-from dws.tenancy.records import Rule
+from dws.tenancy.records import LifecycleRule, Rule, page_of
+from dws.tenancy.records.marks import mark_in
 from tests.host.load import Load
 from tests.releases.history import PREVIOUS, PREVIOUS_VERSION, extract
+from tests.releases.proxy_scene import configure, upstreams, wrong_responses
 from tests.support.launcher.commands import finish
+from tests.support.launcher.hosts import HTTP_PORT, Host
 from tests.support.waiting import WITHIN_S, until
+from tests.web.console.api_client import Api
 
 pytestmark = pytest.mark.slow
+
+#: The launcher makes folders public, but a real host does not.
+DEFAULTS = {"DWS_PRIVATE_BY_DEFAULT": "", "DWS_HTTP_WORKERS": "1"}
+CONSOLE_PORT = HTTP_PORT + 1
+MEDIA = 'name = "media"\n[buckets.media]\npublic_patterns = ["*.png"]\n'
+LIFECYCLE = (LifecycleRule("a", expire_s=86_400, tags=(("a", "b"),)), LifecycleRule("b", abort_s=86_400))
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +45,11 @@ def previous(tmp_path_factory):
 def old_dws(previous):
     """Return a function that runs the previous release's command on a host or cluster."""
     variables = previous | {"DWS_TIMEOUT_S": str(WITHIN_S)}
-    return lambda place, *arguments, check=True: finish(place.spawn(*arguments, env=variables), check)
+
+    def run(place, *arguments, env: Mapping = {}, **options):
+        return finish(place.spawn(*arguments, env=variables | env, **options))
+
+    return run
 
 
 def site(directory: Path, text: str) -> Path:
@@ -45,72 +62,113 @@ def get(url: str, **headers: str) -> requests.Response:
     return requests.get(url, headers=headers, timeout=WITHIN_S)
 
 
-@pytest.mark.timeout(900)
-def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws, tmp_path):
+def console_of(host: Host) -> str:
+    return f"http://{host.address}:{CONSOLE_PORT}"
+
+
+def start_three(hosts, previous, old_dws) -> list[Host]:
     first, *others = members = [hosts.new() for _ in range(3)]
     for host in members:
-        host.variables = previous
-        host.start(*(["--join", old_dws(first, "host", "invite").stdout.strip()] if host in others else []))
+        host.variables = DEFAULTS | previous
+        invitation = ["--join", old_dws(first, "host", "invite").stdout.strip()] if host in others else []
+        host.start("--console-port", CONSOLE_PORT, *invitation)
     first.wait_until_highly_available()
-    old_dws(first, "deploy", site(tmp_path, "shop"), "--to", "/shop", "--domain", "shop.test")
-    # This password is stored for the folder /staff.test/, and protects nothing yet.
-    old_dws(first, "deploy", site(tmp_path, "staff"), "--to", "/staff", "--domain", "staff.test")
-    (tmp_path / "password").write_text("secret")
-    with (tmp_path / "password").open() as typed:
-        finish(first.spawn("password", "set", "staff.test", "ann", env=previous, stdin=typed), True)
-    assert get(first.url, host="staff.test").text == "staff"
     assert [host.entry.version for host in members] == [PREVIOUS_VERSION] * 3
+    return members
 
+
+def restart(host: Host, variables: dict[str, str], meanwhile=lambda: None) -> None:
+    """Start a host again with the release that `variables` select."""
+    assert host.stop() == 0
+    assert "Traceback" not in host.log
+    meanwhile()
+    host.variables = DEFAULTS | variables
+    host.start("--console-port", CONSOLE_PORT)
+
+    def is_redundant() -> bool:
+        listing = json.loads(host.command("host", "ls", "--json", check=False).stdout)
+        # A proxy whose upstreams are on one host cannot survive that host.
+        return listing["survives_any_host"] or "if one host fails, but only " in listing["survives"]
+
+    until(is_redundant, "the cluster can lose another host")
+
+
+@pytest.mark.timeout(900)
+def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws, tmp_path):
+    first, *others = members = start_three(hosts, previous, old_dws)
+    old_dws(first, "deploy", site(tmp_path, "shop"), "--to", "/shop", "--domain", "shop.test")
     with first.client(timeout_s=WITHIN_S) as client:
-        pages = {"/large": os.urandom(3 << 20)}
+        pages = {"/large": os.urandom(3 << 20), "/media/a.png": b"open", "/media/a.txt": b"private"}
         client.put(pages)
-        client.set_bucket("shop", quota_bytes=1 << 20)
+        token = client.create_access_key("sharing", read=["/media/"]).token
+        link = Api(console_of(first), token).ok("POST", "links", name="/media/a.txt", valid_s=3600)["url"]
+        deploying = {"DWS_TOKEN": client.create_access_key("ci", deploy=["/shop/"]).token}
+        (tmp_path / "media.toml").write_text(MEDIA)
+        first.command("apply", tmp_path / "media.toml")
         # The load passes through an old gateway twice, and then through a new one.
-        for host, neighbor in zip(members, [*others, first], strict=True):
-            # Clients of both releases change records, whichever release leads.
-            old_dws(first, "access-key", "create", f"old-{members.index(host)}", "--read", "/shop/")
-            client.create_access_key(f"new-{members.index(host)}", read=["/shop/"])
+        for number, (host, neighbor) in enumerate(zip(members, [*others, first], strict=True)):
+            # Clients of both releases change records, and each other's, whichever release leads.
+            old_dws(first, "access-key", "create", f"old-{number}", "--read", "/shop/")
+            key = client.create_access_key(f"new-{number}", objects=["/media/"], no_delete=True)
+            client.set_bucket("media", quota_bytes=(number + 1) << 20, lifecycle=LIFECYCLE)
+            old_dws(first, "bucket", "set", "media", "--history", f"{number + 8}d")
+            client.set_domain("shop.test", rules=[Rule(path="/closed", block=True)], allow_public=True)
+            old_dws(first, "domain", "set", "shop.test", "--hsts", f"{number + 1}h")
             with closing(Load(neighbor)) as load:
-                assert host.stop() == 0
-                assert "Traceback" not in host.log
-                load.wait_for_a_write()
-                host.variables = {}
-                host.start().wait_until_highly_available()
+                restart(host, {}, load.wait_for_a_write)
                 load.wait_for_a_write()
             pages |= {name: name.encode() for name in load.written}
-            assert [get(it.url, host="shop.test").text for it in members] == ["shop"] * 3
-            until(lambda: get(others[-1].url, host="staff.test").status_code == 401, "the password to apply")
-            if host is first:
-                with pytest.raises(dws.Refused, match=f"runs dws {PREVIOUS_VERSION}"):
-                    client.add_proxy("shop.test", ["localhost:9"], on=[host.entry.name])
-                with pytest.raises(dws.Refused, match=f"runs dws {PREVIOUS_VERSION}"):
-                    client.set_domain("shop.test", rules=[Rule(path="/closed", block=True)])
+
+            # Each release deploys through a gateway of the other one.
+            text = f"release-{number}"
+            run = partial(old_dws, first) if number else first.command
+            gateway = ("--gateway", host.url if number else neighbor.url)
+            run("deploy", site(tmp_path, text), "--to", "/shop", *gateway, env=deploying)
+            bearer = {"authorization": f"Bearer {key.token}"}
+            for url in (it.url for it in members):
+                until(lambda url=url, text=text: get(url, host="shop.test").text == text, "the new release")
+                assert get(f"{url}/closed", host="shop.test").status_code == 403
+                assert [get(f"{url}/media/a.{it}").status_code for it in ("png", "txt")] == [200, 401]
+                assert get(f"{url}/media/a.txt", **bearer).text == "private"
+                removal = requests.delete(f"{url}/media/a.txt", headers=bearer, timeout=WITHIN_S)
+                assert removal.status_code == 403
+            assert [get(console_of(it) + link).text for it in members] == ["private"] * 3
+            client.set_domain("shop.test", rules=[], allow_public=True)
+
         assert client.get_many(list(pages)) == pages
-        assert client.bucket("shop").settings.quota_bytes == 1 << 20
-        assert len(client.access_keys()) == 6
+        media = client.bucket("media").settings
+        assert (media.quota_bytes, media.history_s, media.lifecycle) == (3 << 20, 10 * 86_400, LIFECYCLE)
+        assert mark_in(client.stat([page_of(media)])[0].record.extra).file == "media"
+        assert len(client.access_keys()) == 8
         until(
             lambda: all(len(it.holders) >= 2 for it in client.stat(list(pages))), "each page has two copies"
         )
     first.wait_for_roster(
         lambda it: {host.version for host in it.hosts} == {dws.__version__}, "the new version"
     )
-    assert get(f"{first.url}/shop/").status_code == 401
-    assert get(first.url, host="staff.test", authorization="Basic YW5uOnNlY3JldA==").text == "staff"
-    with first.client(timeout_s=WITHIN_S) as client:
-        client.set_domain("shop.test", rules=[Rule(path="/closed", block=True)], allow_public=True)
-    old_dws(first, "domain", "set", "shop.test", "--hsts", "1h")
-    assert "upgrade it to 0.8.0" in old_dws(first, "domain", "rm", "shop.test", check=False).stderr
-    assert get(f"{first.url}/closed", host="shop.test").status_code == 403
-    old_dws(first, "deploy", site(tmp_path, "redeployed"), "--to", "/shop")
-    assert get(first.url, host="shop.test").text == "redeployed"
-    with first.client(timeout_s=WITHIN_S) as client:
-        client.add_proxy("app.test", ["localhost:9"], on=[first.entry.name])
-        client.set_domain("app.test", rules=[Rule(allow=("10.0.0.0/8",))])
-    # A gateway that returns to the previous release cannot read the rules, so it closes their domains.
-    assert others[-1].stop() == 0
-    others[-1].variables = previous
-    old = others[-1].start().url
-    until(lambda: get(old, host="staff.test", authorization="Basic YW5uOnNlY3JldA==").ok, "it serves")
-    assert [get(old, host=it).status_code for it in ("shop.test", "app.test")] == [503, 503]
-    assert "not serving '/_dws/domains/app.test/'" in others[-1].log
+    # A host can return to the previous release.
+    restart(others[-1], previous)
+    until(lambda: get(others[-1].url, host="shop.test").text == "release-2", "it serves")
+    assert "Traceback" not in hosts.output
+
+
+@pytest.mark.timeout(900)
+def test_every_kind_of_proxy_answers_the_same_throughout_the_upgrade(hosts, previous, old_dws, tmp_path):
+    members = start_three(hosts, previous, old_dws)
+    # The upstreams' host is upgraded second, so each release passes requests on to the other one.
+    pinned = members[1]
+
+    def check(gateways: list[Host]) -> None:
+        for host in gateways:
+            # A gateway needs a moment to learn that the upstreams' host is back. Only that may delay it.
+            until(lambda url=host.url: get(url, host="root.test").ok, "the upstreams are reachable")
+            assert wrong_responses(host.url) == {}
+
+    with upstreams() as urls:
+        configure(partial(old_dws, members[0]), tmp_path, urls, pinned.entry.name)
+        check(members)
+        for host in members:
+            running = [] if host is pinned else [it for it in members if it is not host]
+            restart(host, {}, partial(check, running))
+            check(members)
     assert "Traceback" not in hosts.output
