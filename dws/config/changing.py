@@ -140,7 +140,7 @@ async def change(
 
     Args:
         by: The author in the audit log.
-        awaits_hosts: False if the caller could not report that a host lacks a new protection.
+        awaits_hosts: False to succeed even if a host that is away lacks a new protection.
     """
     plan = await reviewed(client, world, completed(world, changes), by, consent)
     if _is_planning.get():

@@ -178,7 +178,7 @@ def _check_relays(world: World, after: ClusterConfig, relays: list[Proxy], asked
             if proxy.error_digest and proxy.error_page_name not in error_pages:
                 raise BadRequest(f"{proxy.name} has no such error page; give it one with `dws proxy set`")
         if feature := _new_feature(proxy):
-            _check_nodes_serve(world.status, feature)
+            check_nodes_serve(world.status, feature)
 
 
 def _check_allowed(upstream: ProxyUpstream, listeners: set[tuple[str, int]]) -> None:
@@ -218,7 +218,7 @@ def _new_feature(proxy: Proxy) -> str:
     return next((text for text, is_used in features.items() if is_used), "")
 
 
-def _check_nodes_serve(status: ClusterStatus, feature: str) -> None:
+def check_nodes_serve(status: ClusterStatus, feature: str) -> None:
     """Raise Refused if a node that serves HTTP, even one that is down, is too old for a feature."""
     versions = {it.name: it.dws_version for it in status.servers if it.http_endpoint}
     for name, version in (versions | {it.name: it.dws_version for it in status.front_ends}).items():

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from itertools import islice
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -12,13 +13,13 @@ from dws.config.change import Change, World, removed
 from dws.config.changing import Done, change, read_world, tried
 from dws.config.domain_calls import check_same_certificate
 from dws.config.entries import entry, proxy_entry
-from dws.errors import BadRequest, NotConfigured, Refused
+from dws.errors import BadRequest, Conflict, NotConfigured, Refused
 from dws.hazards import Consent
 from dws.primitives.pasted import checked_text
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
 from dws.routing.proxies import (
+    all_proxies,
     as_rule,
-    is_refusal,
     proxies_of,
     replaces,
     unreachable,
@@ -27,7 +28,7 @@ from dws.routing.proxies import (
     without_proxy,
 )
 from dws.routing.rules import rule_source
-from dws.routing.validation import checked_domain, takes_all
+from dws.routing.validation import MAINTENANCE_STATUS, checked_domain, takes_all
 from dws.sdk.site_calls import SiteCalls
 from dws.tenancy import proxies
 from dws.tenancy.config import ClusterConfig
@@ -78,10 +79,8 @@ class ProxyCalls(SiteCalls):
         parsed = proxies.checked_upstreams(upstreams, host)
         proxies.check_error_page(error_page)
         world = await read_world(self, _awaited_hosts(parsed, on, default_host))
-        config, pinned = (
-            world.config,
-            proxies.pinned(parsed, proxies.host_ids(world.status), on, default_host),
-        )
+        config = world.config
+        pinned = proxies.pinned(parsed, proxies.host_ids(world.status), on, default_host)
         request, response = (proxies.checked_headers(it or {}) for it in (request_headers, response_headers))
         proxy = Proxy(
             host, path, pinned, health_path, timeout_s, strip_prefix, compress, body_max_bytes, request,
@@ -95,7 +94,7 @@ class ProxyCalls(SiteCalls):
                 _check_same_settings(config, existing, proxy, error_page)
                 # Encrypted values cannot be compared, so they are stored again.
                 return await self.set_proxy(existing.name, request_headers=request_headers, by=by)
-            _check_not_refused(known, proxy)
+            _check_no_maintenance(known, proxy)
         domain = domain_for(config, proxy)
         if known is None:
             domain = checked_domain(config, replace(domain, certificate=certificate), {})
@@ -208,10 +207,10 @@ class ProxyCalls(SiteCalls):
             has_others = any(it.key != proxy.key for it in config.proxies.get(proxy.host, ()))
             if domain.is_for_proxies and not (domain.rules or domain.aliases or has_others):
                 domain = removed(domain, world.now)
-            changes.append(
-                Change.to(config, domain, is_implied=bool(changes), entry=proxy_entry("rm", proxy))
-            )
-        await change(self, world, changes, by, Consent.of(allow_public=allow_public))
+            logged = proxy_entry("rm", proxy)
+            changes.append(Change.to(config, domain, is_implied=bool(changes), entry=logged))
+        # The proxy's host may be the one that is down.
+        await change(self, world, changes, by, Consent.of(allow_public=allow_public), awaits_hosts=False)
         return proxy
 
     async def proxies(self) -> list[ProxyInfo]:
@@ -221,12 +220,10 @@ class ProxyCalls(SiteCalls):
     async def _info(self, done: Done, proxy: Proxy) -> ProxyInfo:
         """Return a proxy as it is stored now, with what the gateways have found."""
         config = await self.internal.config()
-        domain = config.domains.get(proxy.host)
-        proxy = (
-            next((it for it in proxies_of(config, domain) if it.key == proxy.key), proxy) if domain else proxy
-        )
-        [info] = [it for it in done.proxies if it.proxy.key == proxy.key] or await tried(self, [proxy])
-        return replace(info, proxy=with_rule_headers(config, proxy) if domain else proxy)
+        if (stored := next((it for it in all_proxies(config) if it.key == proxy.key), None)) is None:
+            raise Conflict(f"another client has just removed the proxy {proxy.name}")
+        [info] = [it for it in done.proxies if it.proxy.key == proxy.key] or await tried(self, [stored])
+        return replace(info, proxy=with_rule_headers(config, stored))
 
 
 def read_error_page(file: Path) -> bytes:
@@ -274,11 +271,7 @@ def _named(config: ClusterConfig, name: str, *, is_removal: bool = False) -> Pro
 def _with_same_address(config: ClusterConfig, domain: Domain, new: Proxy) -> Proxy | None:
     """Return the proxy that already gets all requests for a new proxy's address."""
     for proxy in proxies_of(config, domain):
-        if (
-            replaces(domain.rules[proxy.rule_number - 1], new)
-            if proxy.rule_number
-            else proxy.path == new.path
-        ):
+        if proxy.key == new.key or (proxy.rule_number and replaces(domain.rules[proxy.rule_number - 1], new)):
             return with_rule_headers(config, proxy)
     return None
 
@@ -294,13 +287,13 @@ def _check_same_settings(config: ClusterConfig, existing: Proxy, new: Proxy, err
         raise Refused(f"the proxy {existing.name} already exists with other settings; {advice}")
 
 
-def _check_not_refused(domain: Domain, proxy: Proxy) -> None:
-    """Raise Refused if a new proxy would get no request, even if only because of a maintenance page."""
-    for index, rule in enumerate(domain.rules):
-        if is_refusal(rule) and takes_all(rule, as_rule(proxy)):
+def _check_no_maintenance(domain: Domain, proxy: Proxy) -> None:
+    """Raise Refused if a maintenance page would hide a new proxy. A file may have both, but knows of both."""
+    takers = (it for it in enumerate(domain.rules) if it[1].has_action and takes_all(it[1], as_rule(proxy)))
+    for index, rule in islice(takers, 1):
+        if rule.respond == MAINTENANCE_STATUS:
             source = rule_source(domain.host, index, rule)
-            text = f"no request could reach the proxy {proxy.name}, because {source} takes all of them"
-            raise Refused(f"{text}; first narrow or remove that rule")
+            raise Refused(f"the maintenance page of {source} would hide the proxy; first remove that rule")
 
 
 def _changes_for(world: World, proxy: Proxy, error_page: bytes | None) -> list[Change]:

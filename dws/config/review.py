@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from dws.access.password_settings import setting_for
 from dws.access.policy import FrontEnd, Principal, has_ended
-from dws.access.visibility import public_prefixes
+from dws.access.visibility import public_prefixes, visibility
 from dws.config.change import DOMAINS_RANK, KEEP, REMOVE, Change, World
+from dws.config.consistency import check_nodes_serve
 from dws.config.entries import entries_for, entry
 from dws.errors import BadRequest, ConfigError, ErrorReason, Refused
 from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Hazard, exposure
@@ -235,9 +236,12 @@ class Review:
         await self._check_pinned(proxy.upstreams)
         hidden, sealed = await self._sealed(proxy.request_headers, proxy.sealed_headers)
         proxy = replace(proxy, request_headers=hidden, sealed_headers=sealed, changed_at=self._world.now)
-        if change.old or proxy.path or not (domain := self._routed.domains[proxy.host]).prefix:
-            return proxy, []
-        return proxy, await publication.root_proxy_hazards(self._client, self._config, domain)
+        prefix = self._routed.domains[proxy.host].prefix
+        if prefix and not (change.old or proxy.path or visibility(self._config, prefix).is_open):
+            # With a proxy there, 0.8.0 would publish the private files that the reserved root hides.
+            if prefix in await self._client.internal.app_paths(""):
+                check_nodes_serve(self._world.status, "a proxy at a reserved root")
+        return proxy, []
 
     async def _uncovering_hazards(self, host: str) -> list[Hazard]:
         if host in self._uncovered:

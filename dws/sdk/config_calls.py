@@ -154,9 +154,7 @@ async def bucket_infos(
     client: ClientCalls, names: list[str], settings: dict[str, Bucket]
 ) -> list[BucketInfo]:
     """Return these top-level folders with their usage and domains, whether or not they exist."""
-    config = ClusterConfig(await client.internal.records(records.DOMAINS), await client.private_prefixes())
-    config.buckets = settings
-    return await bucket_infos_in(client, names, config)
+    return await bucket_infos_in(client, names, (await client.internal.config()).changed(buckets=settings))
 
 
 async def bucket_infos_in(client: ClientCalls, names: list[str], config: ClusterConfig) -> list[BucketInfo]:

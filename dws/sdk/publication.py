@@ -17,7 +17,6 @@ from dws.access.visibility import is_public, opened_examples, public_prefixes, p
 from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
 from dws.hazards import ALLOW_SECRET, Hazard, exposure
 from dws.primitives.grouping import grouped
-from dws.primitives.versions import is_at_least
 from dws.protocol import releases
 from dws.protocol.limits import CHUNK_BYTES, GIB, LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Record
@@ -264,21 +263,6 @@ async def password_removal_hazards(client: ClientCalls, after: ClusterConfig, pr
     served = await served_files(client, prefix)
     opened = (it for it in served.files if is_public(after, it) and not setting_for(after, it))
     return await _content_hazards(client, prefix, served, await client.internal.runner.offload(list, opened))
-
-
-async def root_proxy_hazards(client: ClientCalls, config: ClusterConfig, domain: Domain) -> list[Hazard]:
-    """Return a hazard if nodes of 0.8.0 would serve the files that a domain's reserved root hides.
-
-    They ignore the reservation once a proxy is there.
-    """
-    prefix, status = domain.prefix, await client.status()
-    versions = [it.dws_version for it in status.servers] + [it.dws_version for it in status.front_ends]
-    if visibility(config, prefix).is_open or all(is_at_least(it, (0, 9)) for it in versions):
-        return []
-    if prefix not in await client.internal.app_paths(""):
-        return []
-    text = f"with this proxy, the nodes of dws 0.8.0 would publish the private files in {prefix}"
-    return [exposure(text, "first upgrade all hosts")]
 
 
 async def uncovering_hazards(

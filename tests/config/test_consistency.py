@@ -54,6 +54,11 @@ def names_after(stored, wanted):
         ([domain(API_RULE)], [ROOT], [("a.test/api", True), ("a.test", False)]),
         ([domain(), API], [domain(Rule(respond=503))], [("a.test/api", False)]),
         ([API], [domain()], []),
+        (
+            [domain(replace(FRONT, path="/a*"), Rule(respond=404))],
+            [API],
+            [("a.test/api", False), ("a.test/a*", True)],
+        ),
         # The last release stored a proxy behind the rule. It gets requests only when its owner asks.
         ([domain(FRONT), API], [replace(domain(FRONT), hsts_s=5)], [("a.test", True), ("a.test/api", False)]),
         ([domain(FRONT), API], [API], [("a.test/api", False), ("a.test", True)]),

@@ -9,8 +9,8 @@ import pytest
 
 import dws
 from dws.cli import exits
+from dws.config import changing
 from dws.protocol.names import reservation_name
-from dws.sdk import password_calls
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.password_review import apply_addressed_passwords
 from dws.tenancy.audit import AuditEntry
@@ -312,7 +312,7 @@ def test_two_removals_of_users_cannot_end_a_protection_together(shared_cluster, 
             other.remove_password(shop.folder, "bob")
         await write_records(*arguments)
 
-    monkeypatch.setattr(password_calls, "write_records", after_another_removal)
+    monkeypatch.setattr(changing, "write_records", after_another_removal)
     with pytest.raises(dws.Conflict):
         admin.remove_password(shop.folder, "ann")
     assert [shop.visit(credentials=it) for it in ("", "ann:1", "bob:1")] == [401, 200, 401]

@@ -16,6 +16,7 @@ from dws.config.proxy_calls import read_error_page
 from dws.primitives.units import is_off
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import UNKNOWN, UP
+from dws.routing.proxies import actions_of
 from dws.sdk.client import Client
 from dws.sdk.publication import served_files
 from dws.tenancy.config import ClusterConfig
@@ -259,8 +260,7 @@ def rm(session: Session, /, name: str, allow_public: bool) -> None:
     domain = config.domains.get(removed.host)
     session.print_json(view_of(removed))
     output.say(output.printable(f"removed the proxy {removed.name}{'' if domain else ' and its domain'}"))
-    others = config.proxies.get(removed.host, ())
-    if domain and domain.prefix and not any(removed.path.startswith(f"{it.path}/") for it in others):
+    if domain and domain.prefix and not actions_of(config, domain):
         output.say(output.printable(f"that path belongs to the site {domain.prefix} again"))
 
 
