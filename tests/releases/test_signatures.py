@@ -12,8 +12,14 @@ from tests.releases import signatures
 from tests.releases.history import PREVIOUS, extract
 from tests.releases.signatures import Parameters, differences, parameters_of, signature_of
 
-#: Undocumented members of public classes that this release has removed.
-REMOVED = {"dws:Bucket.selective_rules", "dws:Bucket.without_selective_rules", "dws:Domain.needs_0_8"}
+#: The breaks that this release makes on purpose. CHANGELOG.md has the step for each documented name.
+INTENDED = {
+    "dws:Bucket.selective_rules": ["is gone"],
+    "dws:Bucket.without_selective_rules": ["is gone"],
+    "dws:Domain.needs_0_8": ["is gone"],
+    "dws.sim.fuzz:run": ["lost narrate", "moved prepare"],
+    "patterns.zeromq.endpoints:reconsider": ["is gone"],
+}
 
 
 def broken(released: dict[str, Parameters]) -> dict[str, list[str]]:
@@ -31,7 +37,7 @@ def test_documented_names_of_the_last_release_keep_their_signatures(tmp_path):
     extract(PREVIOUS, tmp_path)
     released = json.loads(subprocess.check_output([sys.executable, "-BP", signatures.__file__], cwd=tmp_path))
     assert {"dws:Client.put", "dws.protocol.messages:ClusterStatus", "patterns.easy:Service"} <= set(released)
-    assert broken(released) == {name: ["is gone"] for name in REMOVED}
+    assert broken(released) == INTENDED
 
 
 @pytest.mark.parametrize(
