@@ -1,12 +1,17 @@
 """The balancer refuses the peers that it recognizes as too old, and names them."""
 
 import pytest
+from msgspec.structs import replace
 
 from dws import __version__
 from dws.errors import ErrorReason
+from dws.primitives.unknown_fields import WRITER
 from dws.primitives.versions import old_peer_refusal
-from dws.protocol.messages import FrontEndStatus, Locate, Status, Welcome
-from tests.balancer.desk import Desk
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import ABSENT, FrontEndStatus, Locate, Reserved, Status, Welcome
+from dws.tenancy.records import Domain, Rule, extra_of, page_of
+from tests.balancer.desk import Desk, page
+from tests.balancer.requests.test_quotas import Shop
 
 REMEDY = "which this release cannot work with; upgrade it to 0.8.0 first"
 
@@ -42,3 +47,19 @@ def test_new_feature_needs_a_peer_of_this_release():
 def test_gateway_that_knows_no_passwords_is_told_that_everything_is_private():
     located = Desk("web-1").get(Locate(["/a"]))
     assert (located.private, located.private_setting, located.private_only) == (["/"], None, [])
+
+
+@pytest.mark.parametrize("hash_by", ["", "ip"])
+def test_client_of_the_last_release_cannot_replace_a_domain_that_it_cannot_read(hash_by):
+    shop, rule = Shop(), Rule(proxy=(":1",), allow=("10.0.0.0/8",), hash_by=hash_by)
+    shop.configure(Domain("shop.test", "/shop/", rules=(rule,)))
+
+    def write(entries):
+        domain = Domain("shop.test", "/shop/")
+        put = replace(page(page_of(domain), b""), packed_extra=pack_extra(extra_of(domain) | entries))
+        entry = replace(page("/_dws/audit/entry", b""), condition=ABSENT)
+        return shop.desk.reserve(next(shop.numbers), put, entry, copies=1)
+
+    if hash_by:
+        assert write({}).reason == ErrorReason.OLD_CLIENT
+    assert isinstance(write({WRITER: __version__} if hash_by else {}), Reserved)

@@ -18,7 +18,8 @@ from typing import Final
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.members.membership import Members
 from dws.catalog.catalog import Catalog
-from dws.errors import OverBound, Refused
+from dws.errors import ErrorReason, OverBound, Refused
+from dws.primitives.unknown_fields import WRITER
 from dws.protocol.effects import Effects, Log
 from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.limits import (
@@ -59,7 +60,19 @@ def config_refusal(request: Reserve, catalog: Catalog) -> Error | None:
     if not pages:
         return None
     records = [page for page in pages if kind_of(page.name) is Kind.CONFIG]
-    return _damage_error(request, records, catalog) or _limit_error(records, catalog)
+    error = _damage_error(request, records, catalog) or _old_writer_error(records, catalog)
+    return error or _limit_error(records, catalog)
+
+
+def _old_writer_error(records: list[PutPage], catalog: Catalog) -> Error | None:
+    """Refuse a client of 0.8.0 that would replace a domain, and its guards, because it cannot read a rule."""
+    for page in records:
+        rules = stored.rules if (stored := catalog.tenants.config.domains.get(page.name)) else ()
+        is_new = any(it.hash_by or it.secret_headers or it.error_page for it in rules)
+        if is_new and page.condition != ABSENT and WRITER not in _extra_in(page):
+            text = "this client is too old to read the rules of the domain; upgrade it to 0.9.0"
+            return Error.of(Refused(text, reason=ErrorReason.OLD_CLIENT))
+    return None
 
 
 def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:

@@ -294,7 +294,7 @@ def app(
     return run_master(node, workers, Path.cwd() if reload else None)
 
 
-@serve.command(hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True})
+@serve.command(hidden=True, context_settings={"ignore_unknown_options": True})
 @click.argument("words", nargs=-1, type=click.UNPROCESSED)
 def proxy(words: tuple[str, ...]) -> None:
     """Name the replacement of this former command."""

@@ -11,12 +11,12 @@ import pytest
 import dws
 from dws.bulk.moves.plan import plan_move
 from dws.bulk.moves.rules import Move
+from dws.config import changing
 from dws.deploy.deploy import ClientLink, DeployLock
 from dws.deploy.store import TakeTurn
 from dws.hazards import Consent
 from dws.protocol.names import LOCKS
 from dws.protocol.releases import state_name
-from dws.sdk import password_calls
 from dws.tenancy.records import SitePassword, page_of
 from dws.web.console.api import buckets
 from dws.web.console.api.call import Call
@@ -400,7 +400,7 @@ def test_two_removals_of_users_cannot_end_a_password_together(cluster, api, clie
     for user in ("ann", "bob"):
         client.set_password(bucket, user, "secret")
     seen = api.ok("GET", "passwords", path=bucket)["seen"]
-    precede(monkeypatch, password_calls, "write_records", lambda: client.remove_password(bucket, "bob"))
+    precede(monkeypatch, changing, "write_records", lambda: client.remove_password(bucket, "bob"))
     with pytest.raises(HttpError, match="in the meantime"):
         run_deletion(cluster, "passwords", {"path": bucket, "user": "ann"}, seen)
     assert [it.user for it in client.passwords() if it.prefix == bucket] == ["ann"]
