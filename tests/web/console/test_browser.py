@@ -97,7 +97,6 @@ def test_admin_sees_the_rules_and_what_a_file_declares(console, cluster, client,
     console.photograph("rules", widths=(380, 1280))
     console.go("sites", site=bucket)
     console.click(f"Remove {name}.test")
-    console.click("Remove")
     console.sees("would lift or weaken the guards")
     console.control("allow_public").click()
     console.confirm("Remove")

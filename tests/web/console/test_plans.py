@@ -1,12 +1,14 @@
 """The console's dry runs, and the dialogs that show them."""
 
 import pytest
-from msgspec.structs import replace
 
 import dws
+from dws.access.public_access import PublicAccess
 from dws.config.review import new_hash
-from dws.tenancy.records import extra_of, page_of
+from dws.web.s3.wire.policy_documents import policy_for
 from tests.web.console.api_client import Api
+from tests.web.s3.boto import connect
+from tests.web.s3.sender import Credentials, Sender
 
 pytestmark = pytest.mark.slow
 
@@ -64,10 +66,10 @@ def test_dry_run_returns_the_plan_and_changes_nothing(cluster, client, bucket, c
     assert (client.internal.config().checksum, client.audit_log()) == before
 
 
-def test_plan_says_that_a_new_visibility_ends_the_policy(cluster, client, bucket):
+def test_plan_says_that_a_new_visibility_ends_the_policy(cluster, customer, bucket):
     name, api = bucket[1:-1], Api(cluster.console, cluster.admin_key.token)
-    opened = replace(client.bucket(name).settings, public_prefixes=("media/",))
-    client.put({page_of(opened): b""}, extra=extra_of(opened))
+    s3 = connect(Sender(cluster.s3.removeprefix("http://"), Credentials(customer.key.id, customer.secret)))
+    s3.put_bucket_policy(Bucket=name, Policy=policy_for(PublicAccess(readable=("media/",)), name))
     [change] = api.plan("PATCH", "buckets", name=name, public=False).json["changes"]
     assert "- the public parts of its S3 policy" in change["details"]
 

@@ -619,6 +619,7 @@ def test_other_dialogs_send_what_they_have_shown(console, cluster, api, client, 
     console.type("password", "mine")
     confirm_after(lambda: client.set_password(site.bucket, "ann", "theirs"), "Set password")
     console.click(f"Remove the password of ann for {site.bucket}")
+    console.control("allow_public").click()
     confirm_after(lambda: client.set_password(site.bucket, "bob", "theirs"), "Remove")
 
     console.go("proxies", name=f"{host}/api")

@@ -14,18 +14,20 @@ const changesView = changes => changes.length
 
 // Return the option `plan` of a dialog. Its `run` makes the change, with the user's answer to the hazards.
 //
-// `send` makes the request with some further parameters. There is no plan while `isComplete` returns false.
-export function planOf(send, isComplete = () => true) {
+// `send` makes the request with some further parameters. `values` returns what the request takes from the form, or a
+// falsy value while there is nothing to plan.
+export function planOf(send, values = () => true) {
   const asking = consent("allow_public"), view = el("div", {class: "stack plan", "aria-live": "polite"});
   const box = el("div", {class: "stack"}, view, asking.box);
   const warning = words => message("warn", text(inFormWords(words, box.closest("form"))));
-  let timer, latest = 0;
+  let latest = 0, planned;
   const show = (...content) => {
     box.hidden = !fill(view, content).firstChild;
     view.ariaBusy = "false";
   };
   const load = async number => {
-    if (!box.isConnected || !isComplete()) return show();
+    if (number !== latest || !box.isConnected) return;
+    if (!values()) return show();
     const plan = await send({dry_run: true}).catch(error => ({error}));
     if (number !== latest) return;
     if (plan.error) return show(warning(plan.error.message));
@@ -34,16 +36,20 @@ export function planOf(send, isComplete = () => true) {
     if (mayGoOn && plan.hazards.length) asking.ask(plan.hazards);
   };
   const update = delayMs => {
+    const current = JSON.stringify(values());
+    if (current === planned) return;
+    planned = current;
     asking.clear();
     view.ariaBusy = "true";
-    clearTimeout(timer);
-    timer = setTimeout(load, delayMs, ++latest);
+    setTimeout(load, delayMs, ++latest);
   };
-  const oninput = event => box.contains(event.target) || update(TYPING_PAUSE_MS);
   const run = () => {
+    // A plan that arrives after a refusal would take back the user's answer to it.
+    latest += 1;
+    if (view.ariaBusy === "true") show();
     box.hidden = false;
     return asking.run(send);
   };
   update(0);
-  return {box, oninput, run, flags: asking.flags};
+  return {box, update: () => update(TYPING_PAUSE_MS), run, flags: asking.flags};
 }

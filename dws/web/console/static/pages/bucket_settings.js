@@ -59,12 +59,12 @@ export function newBucketDialog() {
 
 export function bucketSettingsDialog(bucket) {
   const form = settingsForm(bucket), purge = el("div", {hidden: true}), hasChanges = () => Object.keys(form.changes()).length > 0;
-  const plan = planOf(more => patch("buckets", {name: bucket.path, seen: bucket.seen, ...form.changes(), ...more}), hasChanges);
+  const plan = planOf(more => patch("buckets", {name: bucket.path, seen: bucket.seen, ...form.changes(), ...more}), () => hasChanges() && form.changes());
   const line = () => dws("bucket", "set", form.flags(), plan.flags(), bucket.name.startsWith("-") ? bucket.path : bucket.name);
   form.history.onchange = () => {
     const historyS = form.changes().history_s;
     const deleted = historyS ? `the versions that were replaced or deleted more than ${period(historyS)} ago` : "all earlier versions";
-    const agreed = input("purge", {type: "checkbox", required: true, oninput: event => event.stopPropagation()});
+    const agreed = input("purge", {type: "checkbox", required: true});
     purge.hidden = !(length(historyS) < length(bucket.history_s));
     fill(purge, !purge.hidden && message("warn", checkbox(`Delete ${deleted}. This cannot be undone.`, agreed)));
   };

@@ -52,7 +52,8 @@ async function addDialog(site) {
   const {domains} = await get("domains");
   const host = input("host", {required: true, placeholder: "www.example.org"}), move = input("move", {type: "checkbox"});
   const seen = () => domains.find(each => each.host === host.value.trim().toLowerCase())?.seen;
-  const plan = planOf(more => post("domains", {host: host.value, site, move: move.checked, seen: seen(), ...more}), () => host.value.trim());
+  const values = () => ({host: host.value, site, move: move.checked});
+  const plan = planOf(more => post("domains", {...values(), seen: seen(), ...more}), () => host.value.trim() && values());
   const line = () => dws("domain", move.checked ? "set" : "add", host.value.trim() || "HOST", "--to", site, plan.flags());
   openDialog(`Add a domain to ${site}`, {
     body: [
