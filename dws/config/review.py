@@ -6,6 +6,7 @@ password in a plan already protects the domain that the plan adds. The review on
 
 import os
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -99,6 +100,11 @@ class Review:
             it.host for it in self._changes if it.host and it.has_effect and not it.is_reviewed
         )
         return [each for it in hosts for each in rule_hazards(self._world.config, self._config, it)]
+
+    @cached_property
+    def _planned(self) -> ClusterConfig:
+        """The present configuration with the plan's domains, which are written after its new passwords."""
+        return self._world.config.with_records(*(it.new for it in self._changes if it.host))
 
     def _stage(self, rank: int) -> None:
         self._config = self._config.with_records(*(it.new for it in self._unstaged if _is_indexed(it)))
@@ -300,10 +306,10 @@ class Review:
             )
         prefix, hazards = record.prefix, []
         if (prefix, record.previews) not in config.passwords:
-            planned = config.with_records(*(it.new for it in self._changes if it.host))
+            planned = self._planned.changed(passwords=config.passwords)
             if passwords.is_folder_prefix(prefix):
                 # A folder that the plan publishes or creates is no typo, even while it is empty.
-                is_named = prefix[1:-1] in config.buckets.keys() | planned.domains_by_folder.keys()
+                is_named = prefix[1:-1] in self._planned.domains_by_folder or prefix[1:-1] in config.buckets
                 meant = prefix if is_named else await password_review.meant_prefix(client, config, prefix)
                 hazards = await password_review.new_password_hazards(
                     client, config, prefix, meant, record.previews

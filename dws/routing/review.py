@@ -15,7 +15,7 @@ from dws.routing.proxies import proxies_of
 from dws.routing.table import compile_table
 from dws.routing.validation import MAINTENANCE_STATUS, takes_all
 from dws.tenancy.config import ClusterConfig, PasswordSetting, top_folder
-from dws.tenancy.passwords import overlap, password_prefix
+from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix, shown_prefix
 from dws.tenancy.records import Domain, Proxy, Rule, SitePassword
 
 #: A fixed response with such a status keeps visitors from what is behind it, as a block does.
@@ -107,14 +107,17 @@ def first_password_hazards(config: ClusterConfig, prefix: str, user: str) -> lis
     after = config.changed(passwords=config.passwords | {(prefix, False): setting})
     # An admin knows its own exemptions, but not those that a key has added.
     keys = [it for it in config.keys.values() if it.domains]
-    delegated = (it for it in config.domains.values() if any(key.may_apply(it.host) for key in keys))
+    host = shown_prefix(prefix).partition("/")[0]
+    nearby = _domains_around(config, prefix) if is_folder_prefix(prefix) else [config.domains.get(host)]
+    domains = [it for it in nearby if it and it.rules]
+    delegated = (it for it in domains if any(key.may_apply(it.host) for key in keys))
     exempt = [
         f"{it.host}{rule.path}" for it in delegated for rule in it.rules
         if rule.no_password and _prefix_of(it, rule).startswith(prefix)
     ]  # fmt: skip
     text = "the password would not cover these paths, which an access key may have exempted"
     hazards = [exposure(text, "first remove their `no_password` rules", exempt)] if exempt else []
-    return hazards + _second_passwords(config, after, config.domains)
+    return hazards + _second_passwords(config, after, [it.host for it in domains])
 
 
 def _second_passwords(before: ClusterConfig, after: ClusterConfig, hosts: Collection[str]) -> list[Hazard]:

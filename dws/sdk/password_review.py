@@ -4,6 +4,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from itertools import islice
 from os.path import commonprefix
 from typing import Final
@@ -36,6 +37,7 @@ _WILDCARD: Final = re.compile(r"/(:|[^/]*\*).*")
 
 #: The content of rule files, by name. None means unreadable.
 _RuleFiles = Mapping[str, bytes | None]
+_ScopesByHost = dict[str, list[tuple[str, bool]]]
 
 
 async def covers_anything(client: ClientCalls, config: ClusterConfig, prefix: str) -> bool:
@@ -113,25 +115,38 @@ async def doubling_hazards(
 
 async def apply_addressed_passwords(client: ClientCalls, by: str) -> None:
     """Apply the passwords that dws 0.7.0 stored for a folder although they were given by address."""
-    changes = await _addressed_passwords(client, await client.internal.config())
+    config = await client.internal.config()
+    changes = await _addressed_passwords(client, config, _scopes_by_host(config))
     # Do not write during a recovery, because newer versions of these records may not be back yet.
     if changes and not (await client.status()).closed:
         entry = AuditEntry(time.time(), by, "password set", shown_prefix(changes[0].prefix), "by address")
         await write_records(client, [RecordWrite.of(it, ANY) for it in changes], entry)
 
 
+@lru_cache(1)
+def _scopes_by_host(config: ClusterConfig) -> _ScopesByHost:
+    """Return the scopes of the passwords by the host name that their folder could be mistaken for."""
+    found: _ScopesByHost = {}
+    for scope in config.passwords:
+        # Parsing a host name is slow, and an ASCII one needs only this.
+        name = top_folder(scope[0])
+        host = name.lower().removesuffix(".") if name.isascii() else host_and_path(f"http://{name}")[0]
+        found.setdefault(host, []).append(scope)
+    return found
+
+
 async def _addressed_passwords(
-    client: ClientCalls, config: ClusterConfig, proxy_host: str = ""
+    client: ClientCalls, config: ClusterConfig, by_host: _ScopesByHost, proxy_host: str = ""
 ) -> list[SitePassword]:
     """Return the changes that move each password from the unused folder `/HOST/PATH/` to that address.
 
     `proxy_host`, a new domain without a folder, gets a copy even if the folder of its name is in use.
     """
     changes: list[SitePassword] = []
-    for (prefix, previews), setting in config.passwords.items():
-        # Parsing a host name is slow, and most prefixes are no address.
-        if (name := top_folder(prefix)).isascii() and name.lower().rstrip(".") not in config.domains_by_name:
-            continue
+    for prefix, previews in sorted(
+        it for name in by_host.keys() & config.domains_by_name for it in by_host[name]
+    ):
+        setting = config.passwords[prefix, previews]
         host, path = host_and_path(prefix[1:], config)
         target = served_prefix(config, host, path)
         if not (target and setting.users) or (target, previews) in config.passwords:
@@ -170,8 +185,8 @@ async def follow_domain(
     """
     if not isinstance(old := config.records.get(page_of(new)), Domain) and not config.passwords:
         return [], []
-    config = config.with_records(new)
-    changes = await _addressed_passwords(client, config, "" if new.prefix else new.host)
+    by_host, config = _scopes_by_host(config), config.with_records(new)
+    changes = await _addressed_passwords(client, config, by_host, "" if new.prefix else new.host)
     if not isinstance(old, Domain) or old.prefix == new.prefix:
         return changes, []
     if not all(it.prefix or it.is_for_proxies for it in (old, new)):
