@@ -8,7 +8,7 @@ import pytest
 from dws.access.exposure import Guards
 from dws.access.readers import Barrier, Reach, Readers, exposure_of
 from dws.bulk.record import BulkChange
-from dws.bulk.undo.audit import affected_prefix, rewound
+from dws.bulk.undo.audit import AuditTrail, affected_prefix, rewound
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, PasswordSetting
@@ -109,3 +109,9 @@ def test_password_may_be_older_than_the_audit_log_unless_its_entry_calls_it_the_
     changes = [("password set", detail), ("password rm", "all users")]
     later = [AuditEntry(50.0, "", action, "/s/", text) for action, text in changes]
     assert bool(rewound(readers().config, [], later).passwords) == was_protected
+
+
+def test_undo_names_the_change_of_a_domains_second_proxy():
+    trail = AuditTrail("shop", {}, [Domain("shop.test", "/shop/")])
+    trail.add(AuditEntry(1.0, "ann", "proxy set", "shop.test#2", ""))
+    assert "proxy set shop.test#2" in trail.changed_settings[0]

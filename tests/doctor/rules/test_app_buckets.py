@@ -4,7 +4,7 @@ import pytest
 
 from dws.doctor.rules.tenancy import app_bucket_findings, published_files, writable_folders
 from dws.tenancy.config import ClusterConfig, PasswordSetting
-from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy
+from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy, Rule
 
 DOMAIN = Domain("wiki.test", "/wiki/")
 UPLOAD, HOME, STATIC = "/wiki/uploads/salaries.csv", "/wiki/index.html", "/wiki/static/app.css"
@@ -50,3 +50,11 @@ def test_finding_names_a_file_the_key_and_the_remedy():
     [finding] = findings([UPLOAD], **keys(objects=("/wiki/",)))
     assert "such as /uploads/salaries.csv; the access key app stores" in finding.text
     assert "move them to a bucket that has no domain" in finding.next
+
+
+@pytest.mark.parametrize(("methods", "is_published"), [((), False), (("POST",), True)])
+def test_proxy_of_a_rule_hides_the_files_only_if_it_takes_every_request(methods, is_published):
+    rule = Rule(path="/api/*", methods=methods, proxy=("10.0.0.7:80",))
+    domain = Domain(DOMAIN.host, DOMAIN.prefix, rules=(rule,))
+    config = ClusterConfig().with_records(Bucket("wiki", public=False), domain)
+    assert bool(published_files(config, domain, [], ["/wiki/api/a.txt"])) == is_published
