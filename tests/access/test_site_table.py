@@ -1,7 +1,8 @@
-"""What each credential gets from a site's preview host and from its proxy, in each state of its bucket.
+"""What each credential gets from a site's preview host, app and proxy, in each state of its bucket.
 
-A proxy is a process, so one bucket goes through all states. A cell of site_table.txt is a status, or the body
-of a 200 response: "live", "draft" from the preview, or "app" with the credentials that the upstream received.
+An app is a process, so one bucket goes through all states. A cell of site_table.txt is a status, or the body
+of a 200 response: "live", "draft" from the preview, or "app" with the credentials that the app received.
+A proxy must give the same responses on its domain, but its upstream receives no credential of dws.
 """
 
 import re
@@ -15,7 +16,7 @@ import pytest
 import dws
 from tests.access.tables import assert_table
 from tests.access.test_access_table import user_for
-from tests.access.upstream import BACKEND, running_upstream
+from tests.access.upstream import BACKEND, running_upstream, serve_app
 from tests.support.launcher.launch import launch
 from tests.support.waiting import until
 from tests.web.console.api_client import fetch, tree
@@ -32,13 +33,14 @@ RULES = """
 /api/members/hook
   ! Basic-Auth
 """
-PROXY_REQUESTS = (
+API_REQUESTS = (
     "GET /api/f", "PUT /api/f", "GET /api/members/f", "PUT /api/members/f", "PUT /api/members/hook",
     "GET /api/closed/f", "GET /api/members/../f", "GET /api/x%2Fy/../members/f", "GET /api/members/%E9",
     "GET /api/..;/f",
 )  # fmt: skip
 PAGE_REQUESTS = ("GET /f", "GET /members/f", "GET /closed/f", "GET /_headers", "GET /_dws-releases/state")
 IN_OUTAGE = ("GET /api/f", "GET /api/members/f", "GET /api/members/../f", "GET /api/closed/f")
+KEYS = ("other", "read", "deploy", "write", "token", "admin")
 ONE_OF_EACH = ("GET /f", "GET /api/f")
 
 
@@ -52,11 +54,11 @@ def requests_for(link, other_link, removed_link):
     """Yield the label, method, target and headers of each request."""
     host, cookie = {"Host": link.hostname}, {"Cookie": link.query}
     ways = {
-        "gateway": ("/shop{}", {}, PROXY_REQUESTS),
-        "domain": ("{}", {"Host": "shop.test"}, PROXY_REQUESTS),
+        "gateway": ("/shop{}", {}, API_REQUESTS),
+        "domain": ("{}", {"Host": "shop.test"}, API_REQUESTS),
         "domain, preview's cookie": ("{}", {"Host": "shop.test"} | cookie, ["GET /f"]),
         "preview, link": ("{}?" + link.query, host, ONE_OF_EACH),
-        "preview, cookie": ("{}", host | cookie, [*PAGE_REQUESTS, "PUT /new", *PROXY_REQUESTS]),
+        "preview, cookie": ("{}", host | cookie, [*PAGE_REQUESTS, "PUT /new", *API_REQUESTS]),
         "preview, no secret": ("{}", host, [*ONE_OF_EACH, "PUT /new", "PUT /api/f", "GET /_dws/why/shop/f"]),
         "preview, other secret": ("{}?" + other_link.query, host | {"Cookie": other_link.query}, ONE_OF_EACH),
         "removed preview, link": ("{}?" + removed_link.query, {"Host": removed_link.hostname}, ONE_OF_EACH),
@@ -72,28 +74,23 @@ def credentials_of(cluster):
         f"{it} password": f"Basic {b64encode(f'ann:{it}'.encode()).decode()}" for it in ("live", "draft")
     }
     values["app's token"] = "Bearer not-from-dws"
-    for name in ("other", "read", "deploy", "write", "token", "admin"):
+    for name in KEYS:
         values[name] = f"Bearer {user_for(cluster, name, 'shop').token}"
     return {"none": {}} | {name: {"Authorization": value} for name, value in values.items()}
 
 
-def bucket_states(admin, upstream):
-    """Put the bucket into each state, and yield the name that the access table has for that state.
-
-    With an `upstream`, the domain gets a proxy for it.
-    """
+def bucket_states(admin):
+    """Put the bucket into each state, and yield the name that the access table has for that state."""
     yield "public"
     admin.set_bucket("shop", public=False)
     yield "private"
     admin.add_domain("shop.test", to="/shop/", allow_public=True)
-    if upstream:
-        admin.add_proxy("shop.test/api", [upstream])
     yield "domain"
 
 
-def is_on_domain(state, label):
-    """Return True for the rows that a proxy of `dws proxy add` must answer like a proxy process."""
-    return state == "domain" and not label.startswith("gateway")
+def response_cell(url, method, headers):
+    reply = fetch(url, method, None, headers)
+    return reply.body.decode() if reply.status == 200 else str(reply.status)
 
 
 def outage_rows(url, link, credentials):
@@ -104,56 +101,77 @@ def outage_rows(url, link, credentials):
     requests["gateway: GET /f"] = "/shop/f", {}
     requests["preview, link: GET /f"] = f"/f?{link.query}", {"Host": link.hostname}
 
-    def cell(target, headers):
-        reply = fetch(url + target, "GET", None, headers)
-        return reply.body.decode() if reply.status == 200 else str(reply.status)
-
     with ThreadPoolExecutor(len(requests) * len(credentials)) as pool:
         cells = {
-            label: [pool.submit(cell, target, headers | it) for it in credentials.values()]
+            label: [
+                pool.submit(response_cell, url + target, "GET", headers | it) for it in credentials.values()
+            ]
             for label, (target, headers) in requests.items()
         }
     return [["outage", label, *(it.result() for it in row)] for label, row in cells.items()]
 
 
-@pytest.mark.parametrize(
-    "flags", [(), ("--group", "a", "--hash-by", "header:host"), None], ids=["plain", "group", "record"]
-)
-def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
-    is_process = flags is not None
-    with running_upstream() as upstream, launch(tmp_path / "data", private=CLOSED) as cluster:
-        if is_process:
-            cluster.add("proxy", upstream, "--at", "/shop/api", *flags, role="proxy").start()
-        admin = cluster.admin
-        admin.create_bucket("shop", public=True)
-        admin.add_domain("*.preview.test", previews=True)
-        site, url = dws.Site(admin, "/shop"), cluster.gateway
-        deploy(site, tmp_path, "live")
-        previews = [deploy(site, tmp_path, it, preview=it).release for it in ("draft", "other", "removed")]
-        links = [urlsplit(it.preview_url) for it in previews]
-        site.remove_preview("removed")
+def deploy_shop(admin, directory):
+    """Create the bucket with a live release, and return the links of three previews. The last is removed."""
+    admin.create_bucket("shop", public=True)
+    admin.add_domain("*.preview.test", previews=True)
+    site = dws.Site(admin, "/shop")
+    deploy(site, directory, "live")
+    previews = [deploy(site, directory, it, preview=it).release for it in ("draft", "other", "removed")]
+    site.remove_preview("removed")
+    return [urlsplit(it.preview_url) for it in previews]
+
+
+def state_rows(url, state, links, credentials, *, without=()):
+    """Yield the rows of one state, except those whose label starts with a word in `without`."""
+    for label, method, target, headers in requests_for(*links):
+        if not label.startswith(without):
+            cells = (response_cell(url + target, method, headers | it) for it in credentials.values())
+            yield [state, label, *cells]
+
+
+def expected_proxy_rows():
+    """Yield the table's rows for a domain, without the credentials that a proxy withholds."""
+    lines = Path(__file__).with_name("site_table.txt").read_text("utf-8").splitlines()
+    columns, *rows = (re.split(" {2,}", line) for line in lines)
+    for row in rows:
+        state, label, anonymous = row[:3]
+        if state == "outage" or (state == "domain" and not label.startswith("gateway")):
+            cells = [
+                it.replace("+token", "") if name in KEYS else it
+                for name, it in zip(columns, row, strict=True)
+            ]
+            # If an anonymous visitor gets 401, the password is one that dws has asked for.
+            yield [it.replace("+password", "") for it in cells] if anonymous == "401" else cells
+
+
+@pytest.mark.parametrize("flags", [(), ("--group", "a", "--hash-by", "header:host")], ids=["plain", "group"])
+def test_preview_and_app_responses_match_the_site_table(tmp_path, flags):
+    with launch(tmp_path / "data", private=CLOSED) as cluster:
+        serve_app(cluster, "app", "/shop/api", *flags)
+        url, links = cluster.gateway, deploy_shop(cluster.admin, tmp_path)
         credentials = credentials_of(cluster)
-        if is_process:
-            until(lambda: fetch(f"{url}/shop/api/f").body == BACKEND, "the gateway to find the proxy")
+        until(lambda: fetch(f"{url}/shop/api/f").body == BACKEND, "the gateway to find the app")
 
         rows = [["bucket", "request", *credentials]]
-        for state in bucket_states(admin, "" if is_process else upstream):
-            for label, method, target, headers in requests_for(*links):
-                if is_process or is_on_domain(state, label):
-                    if state != "domain" and label.startswith("domain"):
-                        continue
-                    replies = (fetch(url + target, method, None, headers | it) for it in credentials.values())
-                    cells = (it.body.decode() if it.status == 200 else str(it.status) for it in replies)
-                    rows.append([state, label, *cells])
+        for state in bucket_states(cluster.admin):
+            rows += state_rows(url, state, links, credentials, without=() if state == "domain" else "domain")
         cluster.hosts[0].nodes()["balancer"].suspend()
         rows += outage_rows(url, links[0], credentials)
-    if is_process:
-        assert_table("site_table.txt", rows)
-    else:
-        lines = Path(__file__).with_name("site_table.txt").read_text("utf-8").splitlines()
-        table = (re.split(" {2,}", line) for line in lines[1:])
-        expected = [it for it in table if it[0] == "outage" or is_on_domain(*it[:2])]
-        # Unlike a proxy process, such a proxy withholds a password that dws has asked for.
-        assert rows[1:] == [
-            [it.replace("+password", "") for it in row] if row[2] == "401" else row for row in expected
-        ]
+    assert_table("site_table.txt", rows)
+
+
+@pytest.mark.parametrize(
+    ("group", "options"), [("", {}), ("a=", {"hash_by": "header:host"})], ids=["plain", "group"]
+)
+def test_preview_and_proxy_responses_match_the_site_table(tmp_path, group, options):
+    with running_upstream() as upstream, launch(tmp_path / "data", private=CLOSED) as cluster:
+        url, links = cluster.gateway, deploy_shop(cluster.admin, tmp_path)
+        credentials = credentials_of(cluster)
+        *_, state = bucket_states(cluster.admin)
+        cluster.admin.add_proxy("shop.test/api", [group + upstream], **options)
+
+        rows = list(state_rows(url, state, links, credentials, without="gateway"))
+        cluster.hosts[0].nodes()["balancer"].suspend()
+        rows += outage_rows(url, links[0], credentials)
+    assert rows == list(expected_proxy_rows())
