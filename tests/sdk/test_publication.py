@@ -14,7 +14,7 @@ from dws.access import secret_files
 from dws.cli import exits
 from dws.primitives.grouping import grouped
 from dws.sdk import publication
-from tests.access.upstream import running_upstream
+from tests.access.upstream import BACKEND, running_upstream, serve_app
 from tests.support.launcher.launch import launch
 from tests.support.waiting import until
 from tests.web.console.api_client import Api, fetch, tree
@@ -150,18 +150,15 @@ def test_ordinary_change_needs_no_consent(shared_cluster, files, prepare, change
     assert len(shared_cluster.admin.audit_log()) == len(changes) + 1
 
 
-def test_proxy_that_replaces_a_process_does_not_publish_the_applications_bucket(tmp_path):
+def test_proxy_that_replaces_an_app_does_not_publish_the_apps_bucket(tmp_path):
     with launch(tmp_path) as cluster, running_upstream() as upstream:
         name = cluster.bucket()
         cluster.admin.add_domain("app.test", to=f"/{name}")
-        cluster.add("proxy", upstream, "--at", f"/{name}", role="proxy").start()
-        until(
-            lambda: fetch(cluster.gateway, headers={"Host": "app.test"}).status == 200, "the proxy to answer"
-        )
+        serve_app(cluster, "app", f"/{name}")
+        until(lambda: fetch(cluster.gateway, headers={"Host": "app.test"}).status == 200, "the app to answer")
+        cluster.admin.add_proxy("app.test", [upstream])
         cluster.admin.put({f"/{name}/pay.csv": b"private"})
-        with pytest.raises(dws.Unsafe, match=r"dws domain rm app\.test"):
-            cluster.admin.add_proxy("app.test", [upstream])
-        assert fetch(f"{cluster.gateway}/pay.csv", headers={"Host": "app.test"}).body != b"private"
+        assert fetch(f"{cluster.gateway}/pay.csv", headers={"Host": "app.test"}).body == BACKEND
 
 
 def test_domain_does_not_publish_a_secret_of_a_release(shared_cluster, tmp_path):

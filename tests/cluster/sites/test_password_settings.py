@@ -137,25 +137,22 @@ def test_password_covers_a_python_app(host):
     until(lambda: status(f"{api}/admin") == 200, "the app to answer")
     host.admin.set_password(f"/{bucket}/api/admin", "ann", "1")
     assert [status(api + path) for path in ("/", "/admin", "//admin/", "/%61dmin/a")] == [200, 401, 401, 401]
-    assert status(f"{api}/admin", "ann:1") == 200
+    assert status(f"{api}/Admin") == status(f"{api}/admin;a/b") == 401
+    assert status(f"{api}/admin", "ann:1") == status(f"{api}/Admin", "ann:1") == 200
     host.stop("app")
 
 
 def test_password_covers_the_spellings_that_a_backend_may_accept(host):
     bucket = host.bucket(public=True)
-    api = f"{host.gateway}/{bucket}/api"
+    api, domain = f"{host.gateway}/api", f"{bucket}.test"
+    host.admin.add_domain(domain, to=f"/{bucket}")
     with running_upstream() as upstream:
-        host.add("proxy", upstream, "--at", f"/{bucket}/api", role="proxy").start()
-        until(lambda: status(f"{api}/Admin") == 200, "the proxy to answer")
+        host.admin.add_proxy(f"{domain}/api", [upstream])
+        assert status(f"{api}/Admin", Host=domain) == 200
         host.admin.set_password(f"/{bucket}/api/admin", "ann", "1")
-        assert [status(api + path) for path in ("/a", "/admin", "/Admin", "/admin;a/b")] == [
-            200,
-            401,
-            401,
-            401,
-        ]
-        assert status(f"{api}/Admin", "ann:1") == 200
-        host.stop("proxy")
+        paths = ("/a", "/admin", "/Admin", "/admin;a/b")
+        assert [status(api + path, Host=domain) for path in paths] == [200, 401, 401, 401]
+        assert status(f"{api}/Admin", "ann:1", Host=domain) == 200
 
 
 @both_transports

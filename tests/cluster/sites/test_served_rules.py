@@ -1,4 +1,4 @@
-"""A site's rules on a real host: for proxies, for replaced releases and for URLs in another letter case."""
+"""A site's rules on a real host: for proxies, apps, replaced releases and URLs in another letter case."""
 
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -11,6 +11,7 @@ import pytest
 import dws
 from tests.access.test_basic_auth import basic
 from tests.access.test_netlify_toml import PASSWORD
+from tests.access.upstream import serve_app
 from tests.cluster.actions import write_tree
 from tests.support.launcher.launch import Cluster, launch
 from tests.support.waiting import until
@@ -67,9 +68,14 @@ class Site:
     def ask(self, path: str, method: str = "GET", body: bytes | None = None, **fields: str) -> Answer:
         return ask(self.cluster.gateway + path, method, body, Host=self.host, **fields)
 
-    def add_proxy(self, upstream: str, path: str) -> None:
-        self.cluster.add(self.prefix[1:], upstream, "--at", self.prefix + path, role="proxy").start()
-        until(lambda: self.ask(f"{path}/a").body.startswith(b"GET"), "the proxy answers")
+    def add_backend(self, kind: str, upstream: str, path: str) -> None:
+        """Add an app or a proxy. Only an app also answers at the folder's URL, without the domain."""
+        self.has_app = kind == "app"
+        if self.has_app:
+            serve_app(self.cluster, self.prefix[1:], self.prefix + path, function="echo_app")
+        else:
+            self.cluster.admin.add_proxy(self.host + path, [upstream])
+        until(lambda: self.ask(f"{path}/a").body.startswith(b"GET"), f"the {kind} answers")
 
 
 @pytest.fixture(scope="module")
@@ -87,10 +93,10 @@ def upstream() -> Iterator[str]:
         thread.join()
 
 
-@pytest.fixture(scope="module")
-def shop(cluster: Cluster, upstream: str) -> Site:
+@pytest.fixture(scope="module", params=["proxy", "app"])
+def shop(cluster: Cluster, upstream: str, request: pytest.FixtureRequest) -> Site:
     site = Site(cluster)
-    site.add_proxy(upstream, "/api")
+    site.add_backend(request.param, upstream, "/api")
     # The deploy must invalidate this cached route.
     assert site.ask("/api/metrics").status == 200
     site.deploy({"gone.html": b"gone", "_redirects": REDIRECTS, "_headers": HEADERS})
@@ -98,11 +104,12 @@ def shop(cluster: Cluster, upstream: str) -> Site:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_rules_block_and_redirect_the_paths_of_a_proxy(shop: Site, method: str) -> None:
+def test_rules_block_and_redirect_the_paths_of_a_backend(shop: Site, method: str) -> None:
     for path in ("/api/metrics", "/api//%4Detrics/?a", "/api/x/../metrics;a", "/v1/metrics", "/v1/Internal"):
         answer = shop.ask(path, method)
         assert (answer.status, answer.body, answer.headers["set-cookie"]) == (404, b"gone", None), path
-    assert ask(f"{shop.cluster.gateway}{shop.prefix}/api/metrics", method).status == 404
+    if shop.has_app:
+        assert ask(f"{shop.cluster.gateway}{shop.prefix}/api/metrics", method).status == 404
     assert shop.ask("/api/debug", method).status == 403
     assert shop.ask("/api/config", method).status == (200 if method == "GET" else 405)
     for query in ("", "?a", "?b"):
@@ -116,7 +123,7 @@ def test_catch_all_rules_neither_swallow_nor_cache_the_api(shop: Site) -> None:
     assert [shop.ask("/cart", it).status for it in METHODS] == [200, 405, 405, 204]
 
 
-def test_rewrite_reaches_the_proxy_with_the_passwords_of_both_paths(shop: Site) -> None:
+def test_rewrite_reaches_the_backend_with_the_passwords_of_both_paths(shop: Site) -> None:
     assert shop.ask("/v1/a%20b%3F?c", "POST", b" form").body == b"POST /api/a%20b%3F?c form"
     assert shop.ask("/item/7").body == b"GET /api/item?id=7"
     shop.cluster.admin.set_password(f"{shop.prefix}/api/set", "ann", "secret")
@@ -124,7 +131,7 @@ def test_rewrite_reaches_the_proxy_with_the_passwords_of_both_paths(shop: Site) 
         assert [shop.ask(path, method, **it).status for it in (ANN, {})] == [200, 401], (path, method)
 
 
-def test_rewrite_does_not_reach_the_app_of_another_site(cluster: Cluster, shop: Site) -> None:
+def test_rewrite_does_not_reach_the_backend_of_another_site(cluster: Cluster, shop: Site) -> None:
     rule, other = f"/theirs {shop.prefix}/api/a 200".encode(), Site(cluster)
     other.deploy({"_redirects": rule})
     cluster.admin.put({"/_redirects": rule})
@@ -132,22 +139,23 @@ def test_rewrite_does_not_reach_the_app_of_another_site(cluster: Cluster, shop: 
         assert [ask(cluster.gateway + path, it).status for it in ("GET", "POST")] == [404, 405]
 
 
-@pytest.fixture(scope="module")
-def blog(cluster: Cluster, upstream: str) -> Site:
-    site = Site(cluster)
-    site.add_proxy(upstream, "")
-    return site
-
-
-def test_uploaded_rules_apply_to_a_proxy_at_the_root(cluster: Cluster, blog: Site) -> None:
+@pytest.mark.parametrize("kind", ["proxy", "app"])
+def test_uploaded_rules_apply_to_a_backend_at_the_root(cluster: Cluster, upstream: str, kind: str) -> None:
+    blog = Site(cluster)
+    blog.add_backend(kind, upstream, "")
     cluster.admin.put({f"{blog.prefix}/_redirects": b"/metrics /missing.html 404!\n/a /b 200"})
     for method, path in product(METHODS, ("/metrics", "/Metrics")):
         assert blog.ask(path, method).status == 404
-        assert ask(cluster.gateway + blog.prefix + path, method).status == 404
+        if blog.has_app:
+            assert ask(cluster.gateway + blog.prefix + path, method).status == 404
         assert blog.ask("/a", method).body == f"{method} /b".encode()
+    if blog.has_app:
+        cluster.stop(blog.prefix[1:])
 
 
-def test_catch_all_rule_leaves_a_proxy_at_the_root_its_api_calls(cluster: Cluster, blog: Site) -> None:
+def test_catch_all_rule_leaves_a_proxy_at_the_root_its_api_calls(cluster: Cluster, upstream: str) -> None:
+    blog = Site(cluster)
+    blog.add_backend("proxy", upstream, "")
     rules = b"/cart /app.html 200\n/:file /dist/:file 200\n/* /app.html 200\n/api/metrics /app.html 404!"
     files = {"_redirects": rules, "app.html": b"app", "dist/a.js": b"script"}
     cluster.admin.put({f"{blog.prefix}/{name}": it for name, it in files.items()})
@@ -158,8 +166,12 @@ def test_catch_all_rule_leaves_a_proxy_at_the_root_its_api_calls(cluster: Cluste
     assert blog.ask("/api/metrics").status == 404
 
 
-def test_domain_of_a_proxy_keeps_the_paths_closed_that_its_site_blocks(cluster: Cluster, shop: Site) -> None:
+def test_domain_of_a_backend_keeps_the_paths_closed_that_its_site_blocks(
+    cluster: Cluster, shop: Site, upstream: str
+) -> None:
     cluster.admin.add_domain(host := f"api.{shop.host}", to=f"{shop.prefix}/api")
+    if not shop.has_app:
+        cluster.admin.add_proxy(host, [upstream])
     paths = ("/metrics", "/Metrics;a", "/debug", "/old", "/orders")
     for method in METHODS:
         assert [ask(cluster.gateway + it, method, Host=host).status for it in paths] == [
@@ -169,7 +181,7 @@ def test_domain_of_a_proxy_keeps_the_paths_closed_that_its_site_blocks(cluster: 
             200,
             200,
         ]
-    # Without --strip-prefix, these are the paths that the upstream knows from the site's own domain.
+    # These are the paths that the backend knows from the site's own domain.
     for path, status in {
         "/api/metrics": 404,
         "/api/office": 403,
