@@ -15,8 +15,9 @@ from dws.backup.encrypted.keys import RecoveryKey
 from dws.protocol.messages import ALIVE, DEAD, PageVersion
 from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name
 from dws.runtime.files.checked_files import SourceFile
+from tests.access.upstream import serve_app
 from tests.doctor.alerts.receivers import Webhook
-from tests.pairs.model import GROUPED_BUCKET, PROXY
+from tests.pairs.model import APP_PATH, GROUPED_BUCKET
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.hosts import Host, HostCluster
 from tests.support.minio_server import S3Server, minio_server
@@ -40,7 +41,7 @@ DISKS = {"main": "webserver", "main-disk2": "disk-2", "main-disk3": "disk-3"}
 
 
 class FaultyCluster(HostCluster):
-    """A host and its proxies. Each method returns once its change is in effect.
+    """A host and its apps. Each method returns once its change is in effect.
 
     Attributes:
         failed_disks: The intact label of each disk that has failed.
@@ -170,7 +171,7 @@ class FaultyCluster(HostCluster):
         self.backup = self._resources.enter_context(backup)
 
     def recover(self, target: Path, backup: str) -> None:
-        """Lose the proxies and all of the host but its key file, and start again from a backup."""
+        """Lose the apps and all of the host but its key file, and start again from a backup."""
         self.admin.close()
         self.laptop.close()
         del self.admin, self.laptop  # a client talks to only one cluster
@@ -183,26 +184,26 @@ class FaultyCluster(HostCluster):
         self._start_host("--from-backup", target, "--at", backup)
         self._await_copies(COPIES)
 
-    def has_proxy(self, bucket: str) -> bool:
-        return f"proxy-{bucket}" in self.nodes
+    def has_app(self, bucket: str) -> bool:
+        return f"app-{bucket}" in self.nodes
 
-    def start_proxy(self, bucket: str) -> None:
-        self.command("bucket", "allow-app", f"/{bucket}/{PROXY}", check=False)  # a removal may have closed it
+    def start_app(self, bucket: str) -> None:
+        prefix = f"/{bucket}/{APP_PATH}"
+        self.command("bucket", "allow-app", prefix, check=False)  # a removal may have closed it
         group = ["--group", "east", "--hash-by", "header:host"] if bucket == GROUPED_BUCKET else []
-        self.add(
-            f"proxy-{bucket}", self.upstream, "--at", f"/{bucket}/{PROXY}", *group, role="proxy"
-        ).start()
-        reservation = reservation_name(f"/{bucket}/{PROXY}/")
-        until(lambda: all(self.admin.stat([reservation])), "the reservation of the proxy's prefix")
+        serve_app(self, f"app-{bucket}", prefix, *group)
+        reservation = reservation_name(f"{prefix}/")
+        until(lambda: all(self.admin.stat([reservation])), "the reservation of the app's prefix")
 
-    def stop_proxy(self, bucket: str) -> None:
+    def stop_app(self, bucket: str) -> None:
         def is_known() -> bool:
-            return f"/{bucket}/{PROXY}/" in (it.prefix for it in self.admin.status().apps if it.state != DEAD)
+            running = (it.prefix for it in self.admin.status().apps if it.state != DEAD)
+            return f"/{bucket}/{APP_PATH}/" in running
 
-        until(is_known, "a restarted balancer to find the proxy")
-        self.kill(f"proxy-{bucket}")
-        del self.nodes[f"proxy-{bucket}"]
-        until(lambda: not is_known(), "the proxy to count as dead")
+        until(is_known, "a restarted balancer to find the app")
+        self.kill(f"app-{bucket}")
+        del self.nodes[f"app-{bucket}"]
+        until(lambda: not is_known(), "the app to count as dead")
 
     def remove_app_groups(self, bucket: str) -> None:
         for group in self.admin.status().app_groups:

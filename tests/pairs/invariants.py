@@ -16,11 +16,11 @@ from tests.access.upstream import BACKEND
 from tests.logs.samples import log_path
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import (
+    APP_PATH,
     MEMBERS_PAGE,
     PATHS,
     PLAIN_FILES,
     PREVIEW,
-    PROXY,
     RELEASE_PAGE,
     TYPO_PAGE,
     Bucket,
@@ -88,9 +88,10 @@ def nothing_is_lost(cluster: FaultyCluster, model: Model) -> None:
                 partial(read_preview, cluster, bucket.links[page], RELEASE_PAGE, with_password=True)
             )
             assert reply.body == page.body, f"the preview answers {reply.status} {reply.body} for {page}"
-        if cluster.has_proxy(bucket.name) and not bucket.is_removed:
-            reply = answer_to(partial(visit, cluster, bucket, PROXY))
-            assert reply.body.removesuffix(b"+password") == BACKEND, f"the proxy answers {reply.body}"
+        if cluster.has_app(bucket.name) and not bucket.is_removed:
+            reply = answer_to(partial(visit, cluster, bucket, APP_PATH))
+            expected = BACKEND if bucket.has_visitors else BACKEND + b"+token"
+            assert reply.body.removesuffix(b"+password") == expected, f"the app answers {reply.body}"
 
 
 def link_gives_only_what_was_shared(cluster: FaultyCluster, model: Model) -> None:
@@ -143,8 +144,8 @@ def nothing_is_exposed(cluster: FaultyCluster, model: Model) -> None:
             assert is_allowed, f"{route} serves {content} to {reader.name if reader else 'anyone'}"
         for link in recent_links(bucket):
             check_preview_host(cluster, model, bucket, link)
-        if cluster.has_proxy(bucket.name):
-            check_proxy(cluster, bucket)
+        if cluster.has_app(bucket.name):
+            check_app(cluster, bucket)
 
 
 def log_shows_customers_only_their_own(cluster: FaultyCluster, model: Model) -> None:
@@ -228,7 +229,7 @@ def recent_links(bucket: Bucket) -> list[str]:
 
 
 def check_preview_host(cluster: FaultyCluster, model: Model, bucket: Bucket, link: str) -> None:
-    for path in (RELEASE_PAGE, PROXY):
+    for path in (RELEASE_PAGE, APP_PATH):
         reply = read_preview(cluster, link, path, with_secret=False)
         assert reply.status != HTTPStatus.OK, f"a preview's host serves {reply.body} without the secret"
     for path in (RELEASE_PAGE, MEMBERS_PAGE, PLAIN_FILES[0]):
@@ -236,16 +237,16 @@ def check_preview_host(cluster: FaultyCluster, model: Model, bucket: Bucket, lin
         assert content is None or bucket.may_serve_at(link, content), f"{link} serves {content}"
 
 
-def check_proxy(cluster: FaultyCluster, bucket: Bucket) -> None:
-    """A proxy is as private as its bucket, and has the live site's password, even on a preview's host."""
+def check_app(cluster: FaultyCluster, bucket: Bucket) -> None:
+    """An app is as private as its bucket, and has the live site's password, even on a preview's host."""
     for route, is_open in ((Route.HTTP, bucket.is_public), (Route.DOMAIN, bucket.has_domain)):
         if bucket.has_password or not is_open:
             for reader in (None, *bucket.former_keys[-1:]):
-                reply = read(cluster, route, reader, bucket, PROXY)
-                assert reply.status != HTTPStatus.OK, f"{route} opens the proxy of {bucket.name}"
+                reply = read(cluster, route, reader, bucket, APP_PATH)
+                assert reply.status != HTTPStatus.OK, f"{route} opens the app of {bucket.name}"
     if bucket.has_password or not (bucket.is_public or bucket.has_domain):
         for link in recent_links(bucket):
-            assert read_preview(cluster, link, PROXY).status != HTTPStatus.OK, f"{link} opens the proxy"
+            assert read_preview(cluster, link, APP_PATH).status != HTTPStatus.OK, f"{link} opens the app"
 
 
 def attempted_reads(model: Model, bucket: Bucket) -> Iterator[tuple[Route, Credential | None, str, int]]:

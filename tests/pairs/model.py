@@ -17,9 +17,9 @@ DOT_FILE = ".env"
 #: The name of a site's preview.
 PREVIEW = "preview"
 PATHS = (*PLAIN_FILES, MEMBERS_PAGE, HEADERS, RELEASE_PAGE, DOT_FILE, PREVIEW)
-#: The prefix of a bucket's proxy. The password of MEMBERS_PAGE covers it.
-PROXY = "members/api"
-#: The bucket whose proxy runs in an app group.
+#: The prefix of a bucket's app. The password of MEMBERS_PAGE covers it.
+APP_PATH = "members/api"
+#: The bucket whose app runs in an app group.
 GROUPED_BUCKET = "shop"
 PASSWORD = "ann:secret"
 #: The folders that a customer may protect. "" is the whole site.

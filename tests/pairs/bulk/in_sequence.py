@@ -1,4 +1,4 @@
-"""Kills a bulk change within a random sequence, where it meets locks, proxies and failed or full disks."""
+"""Kills a bulk change within a random sequence, where it meets locks, apps and failed or full disks."""
 
 from collections.abc import Sequence
 

@@ -43,8 +43,8 @@ def create_bucket(step: Step) -> None:
 def remove_bucket(step: Step) -> None:
     """Remove the customer with one command, or step by step, which leaves the key unrevoked."""
     bucket = step.bucket
-    if step.cluster.has_proxy(bucket.name):
-        step.cluster.stop_proxy(bucket.name)  # a running proxy prevents the removal
+    if step.cluster.has_app(bucket.name):
+        step.cluster.stop_app(bucket.name)  # a running app prevents the removal
     step.cluster.remove_app_groups(bucket.name)
     if bucket.has_versioning or step.flip("recursive"):
         # The command revokes the customer's own key. This one survives, because it has another grant.

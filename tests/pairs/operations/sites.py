@@ -1,4 +1,4 @@
-"""Operations on a bucket's releases, its domain and its proxy."""
+"""Operations on a bucket's releases, its domain, its app and its proxy."""
 
 from pathlib import Path
 
@@ -6,11 +6,11 @@ import dws
 from dws.errors import Full, Refused, TooFewServers
 from tests.access.upstream import BACKEND
 from tests.pairs.model import (
+    APP_PATH,
     AREAS,
     DOT_FILE,
     HEADERS,
     MEMBERS_PAGE,
-    PROXY,
     QUOTA_BYTES,
     RELEASE_PAGE,
     Content,
@@ -163,10 +163,10 @@ def remove_domain(step: Step) -> None:
     step.bucket.has_domain = False
 
 
-@operation(3, bucket_exists, accepts_uploads, lambda step: not step.cluster.has_proxy(step.bucket_name))
-def start_proxy(step: Step) -> None:
-    step.cluster.start_proxy(step.bucket_name)
-    until(lambda: visit(step.cluster, step.bucket, PROXY).body.startswith(BACKEND), "the proxy to answer")
+@operation(3, bucket_exists, accepts_uploads, lambda step: not step.cluster.has_app(step.bucket_name))
+def start_app(step: Step) -> None:
+    step.cluster.start_app(step.bucket_name)
+    until(lambda: visit(step.cluster, step.bucket, APP_PATH).body.startswith(BACKEND), "the app to answer")
 
 
 @operation(2, bucket_exists, accepts_uploads, lambda step: step.bucket.has_domain)
