@@ -75,6 +75,9 @@ def checked_proxy(proxy: Proxy) -> Proxy:
     if type(limit := proxy.body_max_bytes) is not int or not 0 <= limit < 1 << 63:
         raise BadRequest(f"a body limit must be a whole number of bytes, or 0 for none, got {limit!r}")
     upstreams = tuple({(it.url, it.host_id): it for it in proxy.upstreams}.values())
+    for upstream in set(proxy.upstreams).difference(upstreams):
+        if any(it.group != upstream.group for it in proxy.upstreams if it.url == upstream.url):
+            raise BadRequest(f"{upstream.url} would be in two groups; to move it, give all upstreams again")
     if not upstreams:
         raise BadRequest("a proxy needs at least one upstream; `dws proxy rm` removes the whole proxy")
     if len(upstreams) > UPSTREAMS_MAX:
@@ -111,7 +114,7 @@ def _checked_hash_by(text: str, upstreams: Sequence[ProxyUpstream]) -> str:
 
 def hosts_of(proxy: Proxy) -> tuple[str, ...]:
     """Return the names of the hosts that each run all of a proxy's upstreams, or none if they differ."""
-    hosts, urls = {it.host_name for it in proxy.upstreams}, {it.url for it in proxy.upstreams}
+    hosts, urls = {it.host_name for it in proxy.upstreams}, {(it.group, it.url) for it in proxy.upstreams}
     return tuple(sorted(hosts)) if all(hosts) and len(hosts) * len(urls) == len(proxy.upstreams) else ()
 
 
@@ -233,6 +236,7 @@ def pinned(
     found: list[ProxyUpstream] = []
     for upstream in upstreams:
         kept = [it for it in earlier if it.url == upstream.url]
+        kept = [it for it in kept if it.group == upstream.group] or kept
         kept = kept or [replace(it, url=upstream.url) for it in earlier if it.host_id and upstream.is_local]
         if kept and not on:
             kept = [replace(it, group=upstream.group) for it in kept]

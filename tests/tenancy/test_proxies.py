@@ -196,3 +196,15 @@ def test_health_path_and_repeated_upstreams_are_normalized():
 def test_error_page_must_be_short_utf8(content):
     with pytest.raises(BadRequest, match="the error page"):
         proxies.check_error_page(content)
+
+
+def test_address_is_in_one_group_on_each_host():
+    def checked(*upstreams):
+        return proxies.checked_proxy(Proxy("git.test", upstreams=upstreams, hash_by="ip"))
+
+    east, west = (ProxyUpstream("http://localhost:1", it, it, it) for it in ("east", "west"))
+    proxy = checked(east, west)
+    parsed = proxies.checked_upstreams(proxies.upstream_texts(proxy), "git.test")
+    assert proxies.pinned(parsed, {}, proxies.hosts_of(proxy), earlier=proxy.upstreams) == (east, west)
+    with pytest.raises(BadRequest, match="two groups"):
+        checked(east, ProxyUpstream(east.url, "east", "east", "west"))
