@@ -20,7 +20,7 @@ from dws.primitives.cache import Section
 from dws.protocol.limits import KIB, PROXIES_MAX
 from dws.protocol.messages import ProxyReport
 from dws.routing.proxies import all_relayed
-from dws.routing.rules import LOGIN, Login
+from dws.routing.rules import Login
 from dws.runtime.endpoints import BEATS_OFFSET
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
@@ -95,9 +95,7 @@ class Connector:
         if self._roster is None:
             raise NotConnected("only the gateways of `dws host run` can reach the upstream of a host")
         if (host := self._roster.host(upstream.host_id)) is None:
-            remedy = f"run `dws proxy set {shlex.quote(proxy.name)} URL`"
-            if proxy.label.startswith(LOGIN):
-                remedy = "change the `on` of its rule"
+            remedy = f"run `dws proxy move {upstream.host_name} NEW_HOST`"
             raise NotConnected(f"its host is no longer in the cluster; {remedy}")
         return await self._host_link().connect(host, proxy.key, upstream.url)
 

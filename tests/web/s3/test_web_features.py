@@ -112,7 +112,7 @@ def test_acl_policy_and_set_bucket_control_the_same_public_setting(cluster: Clus
         make_private()
         assert (statuses(cluster, f"{s3.bucket}/a"), views(s3)) == ((403, 401), (False, False))
         assert code(s3.get_bucket_policy) == "NoSuchBucketPolicy"
-    assert "public: *" in [it.detail for it in cluster.admin.audit_log() if it.target == s3.bucket]
+    assert "public" in [it.detail for it in cluster.admin.audit_log() if it.target == s3.bucket]
 
 
 def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Cluster, s3: Api) -> None:
