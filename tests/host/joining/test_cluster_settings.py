@@ -5,9 +5,10 @@ from http.client import HTTPConnection
 
 import pytest
 
+from dws.protocol.names import ROSTER_PAGE
 from tests.support.launcher.launch import HostCluster
 from tests.support.ports import free_port
-from tests.support.waiting import WITHIN_S
+from tests.support.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +46,11 @@ def test_restarted_host_accepts_an_option_that_needs_a_setting_that_it_has_misse
     first, second, port = hosts.new(), hosts.new(), free_port()
     for host in (first, second):
         host.flags += ["--http-bind", host.address]
-    second.start("--join", first.start().invite()).stop()
+    second.start("--join", first.start().invite())
+    with first.client() as client:
+        # The first host needs its own copy of the list of hosts to change a setting alone.
+        until(lambda: len(client.stat([ROSTER_PAGE])[0].holders) == 2, "both hosts have the list of hosts")
+    second.stop()
     first.stop()
     first.start("--https", "--redirect-port", -1)
     second.start("--redirect-port", port)
