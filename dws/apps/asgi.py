@@ -121,17 +121,13 @@ class Asgi:
             self._tasks.add(self._loop.create_task(self._handle(self._pending.popleft()), context=Context()))
 
     async def _handle(self, exchange: AppExchange) -> None:
-        try:
-            await self._respond(exchange)
-        finally:
-            self._tasks.discard(asyncio.current_task())
-
-    async def _respond(self, exchange: AppExchange) -> None:
         call = (WebSocketCall if exchange.request.websocket else HttpCall)(exchange, self._name)
         try:
             await call.run(self._app, self._scope(exchange))
         except BaseException as error:  # including SystemExit, which would stop the loop
             call.fail(error)
+        finally:
+            self._tasks.discard(asyncio.current_task())
 
     def _scope(self, exchange: AppExchange) -> Message:
         request = exchange.request

@@ -35,8 +35,6 @@ from dws.protocol.limits import KIB, MIB
 
 _T = TypeVar("_T")
 Message = dict[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
 
 #: How many body messages are ignored after the response has ended. More suggest an endless stream.
 _IGNORED_MAX: Final = 100
