@@ -143,7 +143,7 @@ class Lease:
             self.count_changes(answer.told)
             self.until = sent_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf
         elif isinstance(answer, Error | DwsError) and answer.code in (BadRequest.code, NotAllowed.code):
-            # The balancer is too old for leases, has them disabled, or denies them to this key.
+            # The balancer has leases disabled, or denies them to this key.
             self._retry_at = now + _REFUSED_RETRY_S
         else:
             self._retry_at = sent_at + _RETRY_S

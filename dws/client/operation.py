@@ -152,8 +152,8 @@ class Directory:
                 self.nearness = {each.number: nearness(each.place, self.place) for each in located.servers}
             if self.locations is not None:
                 self.locations.nearness = self.nearness
-            lists = (located.private_only, located.private_setting, located.private)
-            self.private = tuple(next(it for it in lists if it is not None))
+            # A reply that lacks the setting must not make anything public.
+            self.private = ("/",) if located.private_only is None else tuple(located.private_only)
 
     def penalize(self, server: int, now: float) -> None:
         last = self._penalties.get(server)

@@ -47,7 +47,7 @@ class RequestEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="request
         path: The path and query, percent-encoded.
         key: The name of the access key that the request named, even if its secret was wrong, or "".
         reason: Why the request was refused or failed, or "".
-        is_for_files: False if the request was for an app or a proxy, or if its host is too old to tell.
+        is_for_files: False if the request was for an app or a proxy.
         proxy: The name of the proxy that took the request, or "".
     """
 

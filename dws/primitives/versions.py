@@ -21,17 +21,12 @@ def is_later_release(dws_version: str) -> bool:
     return _release_of(dws_version) > _release_of(__version__)
 
 
-def old_peer_refusal(
-    peer: str, dws_version: str, reason: str = ErrorReason.OLD_NODE, *, feature: str = ""
-) -> Refused | None:
-    """Return an error if this release, or a `feature` that is new in it, cannot work with a peer.
-
-    Pass "" for an old peer of unknown version.
-    """
+def old_peer_refusal(peer: str, dws_version: str, *, feature: str = "") -> Refused | None:
+    """Return an error if this release, or a `feature` that is new in it, cannot work with a peer."""
     major, minor = (0, 9) if feature else (0, 8)
     if is_at_least(dws_version, (major, minor)):
         return None
     release = f"dws {dws_version:.40}" if dws_version else "an old release of dws"
     problem = f"cannot serve {feature}" if feature else "this release cannot work with"
     text = f"{peer} runs {release}, which {problem}; upgrade it to {major}.{minor}.0 first"
-    return Refused(text, reason=reason)
+    return Refused(text, reason=ErrorReason.OLD_NODE)

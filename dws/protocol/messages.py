@@ -338,8 +338,7 @@ class Located(_Message, tag="located"):
         Meta(max_length=limits.LOCATE_MAX_NAMES),
     ]
     later: Annotated[list["Later"], Meta(max_length=limits.LOCATE_MAX_NAMES)] = []
-    # Sent together with `servers`. Clients take the last of the three `private` fields that is not None.
-    # This one is `/`, so that a gateway that knows no passwords serves nothing without a token.
+    # This field and `private_setting` are unused. They keep the positions of the later fields.
     private: Annotated[list[Text], Meta(max_length=limits.PRIVATE_MAX)] = []
     shown: Mark | None = None  # the balancer's position at this lookup; set only while cache leases exist
     # The metadata of each page that exists, in order. Empty unless the request set `with_records`.

@@ -8,7 +8,7 @@ from dws.errors import ErrorReason
 from dws.primitives.unknown_fields import WRITER
 from dws.primitives.versions import old_peer_refusal
 from dws.protocol.extras import pack_extra
-from dws.protocol.messages import ABSENT, FrontEndStatus, Locate, Reserved, Status, Welcome
+from dws.protocol.messages import ABSENT, FrontEndStatus, Reserved, Status, Welcome
 from dws.tenancy.records import Domain, Rule, extra_of, page_of
 from tests.balancer.desk import Desk, page
 from tests.balancer.requests.test_quotas import Shop
@@ -42,11 +42,6 @@ def test_new_feature_needs_a_peer_of_this_release():
     assert old_peer_refusal("the node a", __version__, feature="a feature") is None
     refusal = old_peer_refusal("the node a", "0.8.0", feature="a feature")
     assert str(refusal).endswith("runs dws 0.8.0, which cannot serve a feature; upgrade it to 0.9.0 first")
-
-
-def test_gateway_that_knows_no_passwords_is_told_that_everything_is_private():
-    located = Desk("web-1").get(Locate(["/a"]))
-    assert (located.private, located.private_setting, located.private_only) == (["/"], None, [])
 
 
 @pytest.mark.parametrize("hash_by", ["", "ip"])

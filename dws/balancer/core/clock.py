@@ -78,7 +78,7 @@ class Clock:
         """Server number → (the offset of its clock, the monotonic time of its last heartbeat)."""
 
     def hear(self, server: int, wall: float, now: float) -> None:
-        """Note the Unix time in a web server's heartbeat. It is 0 if the server is too old to send it."""
+        """Note the Unix time in a web server's heartbeat. A time of 0 is unknown, and is ignored."""
         self._first_heard_at = min(self._first_heard_at, now)
         if not wall:
             return

@@ -23,7 +23,6 @@ from dws.protocol.limits import CHOICES_MAX
 from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
 from dws.protocol.names import normalize_prefix
 from dws.protocol.places import nearness
-from dws.tenancy.records import ROOT
 
 _RETRY_S: Final = 0.1
 #: How many more queued pages a server may have and still be preferred because the request already uses it.
@@ -128,7 +127,7 @@ class Lookup:
             self._epoch, self._members.table, None, found, later, shown=self._shown(), config=config
         )
         if request.table != reply.table:
-            reply.servers, reply.private, reply.private_only = self._members.refs(), [ROOT], self._private
+            reply.servers, reply.private_only = self._members.refs(), self._private
         if request.with_records:
             reply.records = [entry.record(name) for name, entry in entries if entry]
             for record in reply.records:

@@ -120,7 +120,7 @@ class FakeBalancer:
         records = [Record(name, VERSION, bytes(16), 5, DIGEST, b"", "text/html", 0.0, 1) for name in names]
         if asked.table == self.table:
             return Located(3, self.table, None, found, later, records=records)
-        return Located(3, self.table, refs, found, later, self.private, records=records)
+        return Located(3, self.table, refs, found, later, records=records, private_only=self.private)
 
     def _page(self, name: str) -> Any:
         holders = self.pages.get(name)
