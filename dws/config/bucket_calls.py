@@ -128,7 +128,7 @@ class BucketCalls(ConfigCalls):
             replace(removed, removed_at=world.now), config.buckets, world.now
         )
         changes = [Change.to(config, removed if by_owner else removed.retired(), entry=logged)]
-        changes += (Change.to(config, it, is_implied=True) for it in await closing_apps(self, name))
+        changes += (Change.to(config, it, is_implied=True) for it in await closing_apps(self, config, name))
         await change(self, world, changes, by)
         await self.remove([S3_BUCKETS + name])
         async for reply in pages_of(self, f"{IMPORT_LEDGERS}{name}/"):

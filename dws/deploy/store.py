@@ -75,10 +75,10 @@ from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.certificates import CertificateInfo
-from dws.tenancy.config import ClusterConfig, quota_of
+from dws.tenancy.config import quota_of
 from dws.tenancy.history import folder_of
 from dws.tenancy.previews import host_of_preview
-from dws.tenancy.records import ROOT, Domain, bucket_page
+from dws.tenancy.records import ROOT, Domain
 from dws.tenancy.redirects import redirecting_to, redirects_of
 
 _log = logging.getLogger("dws.deploy")
@@ -137,8 +137,7 @@ class DeployClaim:
 
     async def _keep_s(self) -> float:
         folder = folder_of(self._name)
-        pages = await self._client.stat([bucket_page(folder), bucket_page(ROOT)])
-        buckets = ClusterConfig(page.record for page in pages if page).buckets
+        buckets, _ = await self._client.internal.bucket_settings(folder)
         return KEEP_WITH_QUOTA_S if quota_of(buckets, folder) else KEEP_S
 
 

@@ -143,8 +143,7 @@ class ImportJob:
         """Count a bucket's new bytes. Raise Refused if they do not fit."""
         if not size_bytes:
             return
-        settings, _ = self._client.internal.bucket_settings(name)
-        [info] = self._client.internal.run(bucket_infos, [name], settings)
+        [info] = self._client.internal.run(bucket_infos, [name], self._client.internal.config())
         if 0 < info.quota_bytes < info.size_bytes + size_bytes:
             raise Refused(
                 f"it needs {info.size_bytes + size_bytes:,} bytes, but its quota is {info.quota_bytes:,};"

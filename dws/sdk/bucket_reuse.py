@@ -23,8 +23,8 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import versions_of
 from dws.tenancy.app_groups import check_no_apps, closed_prefix, is_closed
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.config import top_folder
-from dws.tenancy.records import APPS, AppGroups, Bucket, Identity, Lineage, setting_of
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import AppGroups, Bucket, Identity, Lineage, page_of
 
 #: Gateways fetch the reserved prefixes once a second.
 _PROPAGATION_S: Final = 3.0
@@ -59,12 +59,12 @@ async def back_in_use(client: ClientCalls, bucket: Bucket, version: int, *, by_o
     return replace(bucket, removed_at=0.0, lineage=Lineage(identity, bucket.identity))
 
 
-async def closing_apps(client: ClientCalls, bucket: str) -> list[AppGroups]:
+async def closing_apps(client: ClientCalls, config: ClusterConfig, bucket: str) -> list[AppGroups]:
     """Return the records that close a bucket's app prefixes.
 
     Raises Refused if one of its apps is running or has groups.
     """
-    folder, stored = f"/{bucket}/", await _app_records(client, bucket)
+    folder, stored = f"/{bucket}/", config.pages_of(AppGroups).values()
     closed = {app.prefix for app in stored if is_closed(app)}
     known = [it for it in (await client.status()).apps if it.prefix.startswith(folder)]
     check_no_apps(folder, min({it.prefix for it in known if it.state != DEAD} - closed, default=""), stored)
@@ -78,17 +78,12 @@ async def closing_apps(client: ClientCalls, bucket: str) -> list[AppGroups]:
 
 async def allow_app(client: ClientCalls, prefix: str, by: str = "") -> None:
     """Let apps serve a prefix that the removal of a bucket has closed. Raises NotFound for any other."""
-    version = (await _app_records(client, top_folder(prefix))).get(closed_prefix(prefix))
-    if version is None:
+    stored = (await client.internal.config()).stored(page_of(closed := closed_prefix(prefix)))
+    if stored.setting != closed:
         raise NotConfigured(f"{prefix} is not closed to apps; the log of a refused app names its prefix")
     entry = AuditEntry(time.time(), by, "bucket allow-app", prefix, "")
-    await write_records(client, [RecordWrite.of(AppGroups(prefix, removed_at=entry.at), version)], entry)
-
-
-async def _app_records(client: ClientCalls, bucket: str) -> dict[AppGroups, int]:
-    """Return the records of the apps in a bucket, with the versions of their pages."""
-    records = await client.internal.records(f"{APPS}{bucket}/")
-    return {app: it.version for it in records if isinstance(app := setting_of(it), AppGroups)}
+    opened = AppGroups(prefix, removed_at=entry.at)
+    await write_records(client, [RecordWrite.of(opened, stored.version)], entry)
 
 
 async def record_former_apps(client: ClientCalls, names: Iterable[str]) -> None:

@@ -43,7 +43,7 @@ from dws.tenancy.certification import (
 from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.previews import PreviewBudget
 from dws.tenancy.records import Domain, HostCertificate, SealedPair, Setting
-from dws.tenancy.records.certificates import BINDING_PAGE, DNS_PROVIDERS, AccountBinding, DnsProvider
+from dws.tenancy.records.certificates import BINDING_PAGE, AccountBinding, DnsProvider
 from patterns.address import is_ip
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class CertificateCalls(ClientCalls):
         """Return the PEM root of the cluster's own authority. Raises NotFound before its first use."""
         public_key, deadline = (await self._public_key()).decode(), time.monotonic() + _FIRST_SIGNING_S
         while time.monotonic() < deadline:
-            for it in await self.internal.settings(records.CERTIFICATES, HostCertificate):
+            for it in (await self.internal.config()).pages_of(HostCertificate).values():
                 if it.is_internal and it.sealed_for == public_key:
                     chain = msgspec.json.decode(await self.get(records.page_of(it)), type=SealedPair).chain
                     return chain[chain.rindex("-----BEGIN") :]
@@ -92,7 +92,7 @@ class CertificateCalls(ClientCalls):
 
     async def dns_providers(self) -> list[DnsProvider]:
         """Return the DNS providers, sorted by domain."""
-        return [it for it in await self.internal.settings(DNS_PROVIDERS, DnsProvider) if not it.removed_at]
+        return (await self.internal.config()).in_use(DnsProvider)
 
     async def add_dns_provider(
         self, domain: str, provider: str, options: Mapping[str, str], *, name_servers: Sequence[str] = (),

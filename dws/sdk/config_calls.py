@@ -97,11 +97,11 @@ class ConfigCalls(ClientCalls):
 
         A removed bucket or an emptied folder is included for as long as it keeps versions.
         """
-        settings = await self.internal.all_bucket_settings()
-        names = {it.name for it in settings.values() if not it.removed_at}
+        config = await self.internal.config()
+        names = {it.name for it in config.buckets.values() if not it.removed_at}
         names |= {it.name.removeprefix(S3_BUCKETS) for it in await self.internal.records(S3_BUCKETS)}
-        names.update(filter(validation.is_bucket, map(top_folder, await self._top_folders(settings))))
-        return await bucket_infos(self, sorted(names), settings)
+        names.update(filter(validation.is_bucket, map(top_folder, await self._top_folders(config.buckets))))
+        return await bucket_infos(self, sorted(names), config)
 
     async def _top_folders(self, settings: dict[str, Bucket]) -> list[str]:
         if any(history_of(settings, name).keeps_versions for name in settings):
@@ -112,9 +112,9 @@ class ConfigCalls(ClientCalls):
     async def bucket(self, name: str) -> BucketInfo:
         """Return one bucket or top-level folder. Raises NotFound."""
         name = validation.checked_bucket(name)
-        settings, _ = await self.internal.bucket_settings(name)
-        await self._require_bucket(name, settings.get(name))
-        return (await bucket_infos(self, [name], settings))[0]
+        config = await self.internal.config()
+        await self._require_bucket(name, config.buckets.get(name))
+        return (await bucket_infos(self, [name], config))[0]
 
     async def history_policy(self, name: str) -> HistoryPolicy:
         """Return the history settings that apply to a page, or to a prefix that ends with a slash."""
@@ -136,7 +136,7 @@ class ConfigCalls(ClientCalls):
             it.name.removeprefix(KEY_USE_PREFIX): it.modified
             for it in await self.internal.records(KEY_USE_PREFIX)
         }
-        keys = await self.internal.settings(records.KEYS, AccessKey)
+        keys = (await self.internal.config()).pages_of(AccessKey).values()
         return [AccessKeyInfo(key, used.get(key.id, 0.0)) for key in keys]
 
     async def domains(self) -> list[Domain]:
@@ -150,15 +150,8 @@ class ConfigCalls(ClientCalls):
         )
 
 
-async def bucket_infos(
-    client: ClientCalls, names: list[str], settings: dict[str, Bucket]
-) -> list[BucketInfo]:
+async def bucket_infos(client: ClientCalls, names: list[str], config: ClusterConfig) -> list[BucketInfo]:
     """Return these top-level folders with their usage and domains, whether or not they exist."""
-    return await bucket_infos_in(client, names, (await client.internal.config()).changed(buckets=settings))
-
-
-async def bucket_infos_in(client: ClientCalls, names: list[str], config: ClusterConfig) -> list[BucketInfo]:
-    """Return the same as `bucket_infos`, for a caller that has the configuration already."""
     usage, settings = await client.internal.usage_of(names), config.buckets
     folders = [ROOT if name == ROOT else f"/{name}/" for name in names]
     redirects = redirects_by_folder(config)

@@ -137,7 +137,7 @@ class Coverage:
 
 
 async def coverage_at(client: ClientCalls, at: float) -> Coverage:
-    return Coverage(await client.internal.all_bucket_settings(), at)
+    return Coverage((await client.internal.config()).buckets, at)
 
 
 class HistoryCalls(ClientCalls):

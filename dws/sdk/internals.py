@@ -109,12 +109,6 @@ class Internals:
         setting = setting_of(record) if record else None
         return setting if isinstance(setting, kind) else None, record.version if record else ABSENT
 
-    async def settings(self, prefix: str, kind: type[_Setting]) -> list[_Setting]:
-        """Return the configuration records of one type below a prefix."""
-        from dws.tenancy.records import setting_of
-
-        return [it for it in map(setting_of, await self.records(prefix)) if isinstance(it, kind)]
-
     async def config(self) -> "ClusterConfig":
         """Return the cluster's whole configuration, with every change that was complete before this call.
 
@@ -147,17 +141,16 @@ class Internals:
         return usage
 
     async def bucket_settings(self, name: str) -> "tuple[dict[str, Bucket], int]":
-        """Return the stored settings of a bucket and of `/` by name, and the version of the bucket's page."""
+        """Return the stored settings of a bucket and of `/` by name, and the version of the bucket's page.
+
+        This reads only those two records, so it suits a caller that has no other need for `config`.
+        """
         from dws.tenancy.records import ROOT, bucket_page, stored_bucket
 
         names = list(dict.fromkeys([name, ROOT]))
         stats = await self._client.stat(map(bucket_page, names))
         found = {each: stored_bucket(each, it.record) for each, it in zip(names, stats, strict=True) if it}
         return found, stats[0].record.version if stats[0] else ABSENT
-
-    async def all_bucket_settings(self) -> "dict[str, Bucket]":
-        """Return the stored settings of every bucket and of `/` by name."""
-        return dict(sorted((await self.config()).buckets.items()))
 
     async def is_folder(self, name: str) -> bool:
         """Return whether a top-level folder has pages, or was created through S3."""

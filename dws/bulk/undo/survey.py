@@ -46,7 +46,7 @@ from dws.tenancy.history import (
     history_of,
     noncurrent_due_at,
 )
-from dws.tenancy.records import DOMAINS, ROOT, Bucket, Domain, LifecycleRule
+from dws.tenancy.records import ROOT, Bucket, Domain, LifecycleRule
 
 _FORGOTTEN: Final = "the version of that time was purged or has expired; `dws history` lists the others"
 _UNCERTAIN: Final = "a version of that time may have been purged or expired; if there was none, use `dws rm`"
@@ -249,16 +249,16 @@ class UndoSurvey:
 
 async def check_version_restore(client: ClientCalls, page: PageVersion, *, allow_public: bool) -> None:
     """Raise Refused if a kept version cannot be read, or would lack the protection that it last had."""
-    buckets = await client.internal.all_bucket_settings()
+    config = await client.internal.config()
     what = f"version {format_version(page.version)} of {page.name}"
-    history_of(buckets, folder_of(page.name)).check_own(page.version, what)
+    history_of(config.buckets, folder_of(page.name)).check_own(page.version, what)
     if await without_copies(client, [(page.name, page.version)]):
         raise Refused(f"no live server has {what}; start its servers, or choose another version")
     if not allow_public:
         at = nextafter(page.revision.until, 0.0)
-        trail = await _audit_trail(client, page.name, buckets, at)
+        trail = await _audit_trail(client, page.name, config.buckets, at)
         apps = await _hiding_apps(client, page.name, changes := [change_for(page)])
-        guards = UndoGuards(client, await client.internal.config(), page.name, at, changes, apps)
+        guards = UndoGuards(client, config, page.name, at, changes, apps)
         await guards.check_restored((), trail, {page.name: at})
 
 
@@ -270,7 +270,7 @@ async def _hiding_apps(client: ClientCalls, target: str, changes: Collection[Und
 async def _audit_trail(
     client: ClientCalls, name: str, buckets: Mapping[str, Bucket], at: float
 ) -> AuditTrail:
-    trail = AuditTrail(folder_of(name), buckets, await client.internal.settings(DOMAINS, Domain))
+    trail = AuditTrail(folder_of(name), buckets, (await client.internal.config()).pages_of(Domain).values())
     async for record in pages_of(client, AUDIT_PREFIX, after=first_page_at(at)).records():
         trail.add(entry_of(record))
     if trail.has_opened:

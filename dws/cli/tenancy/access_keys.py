@@ -25,7 +25,7 @@ from dws.errors import DwsError, NotAllowed, NotFound, OutcomeUnknown, Refused
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry, time_text
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, AccessKey, token_of, view_of
+from dws.tenancy.records import UNKNOWN_SERVER, AccessKey, token_of, view_of
 from dws.tenancy.records.access_keys import Restriction, Right
 from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
 
@@ -165,7 +165,7 @@ def print_credentials(made: Credentials) -> None:
 def ls(session: Session, /) -> None:
     """List the access keys with their grants, expiry and last use."""
     with session.client() as client:
-        infos, config = client.access_keys(), ClusterConfig(client.list(BUCKETS))
+        infos, config = client.access_keys(), client.internal.config()
     rows = (
         (
             it.key.name,

@@ -12,7 +12,7 @@ from dws.access.visibility import is_listable, patterns_in, published_at, visibi
 from dws.bulk.removal.plan import RemovalPlan, Target, basic_actions, hosts_in
 from dws.bulk.removal.stages import apps_in, carry_out, may_have_sites, survey
 from dws.protocol.names import OBJECTS, Kind, folders_above
-from dws.sdk.config_calls import BucketInfo, bucket_infos_in
+from dws.sdk.config_calls import BucketInfo, bucket_infos
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.passwords import is_folder_prefix
@@ -110,7 +110,7 @@ async def _granted_document(call: Call, folder: str) -> Document:
     name, config = top_folder(folder), call.caller.config
     if folder != f"/{name}/" or not (config.bucket(name) or await call.client.internal.is_folder(name)):
         return folder_document(call, folder)
-    [info] = await bucket_infos_in(call.client, [name], config)
+    [info] = await bucket_infos(call.client, [name], config)
     return await _bucket_document(call, info)
 
 
