@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import groupby
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -42,7 +42,6 @@ _TRIAL_S: Final = 8.0
 _HEARTBEAT_S: Final = 4.0
 _POLL_S: Final = 0.2
 
-_Client = TypeVar("_Client")
 _is_planning: Final = ContextVar("is_planning", default=False)
 
 
@@ -82,7 +81,8 @@ class Plan(NamedTuple):
         return [change for step in self.steps for change in step.changes]
 
     def shown(self, name: str = "", *, dry_run: bool = False) -> Applied:
-        changes = (it for it in self.changes if it.action != KEEP and _has_command(it))
+        """Return the plan for people to read. It leaves out internal records, which have no command."""
+        changes = (it for it in self.changes if it.action != KEEP and record_kind(it.page).subject)
         shown = (
             AppliedChange(
                 it.action, record_kind(it.page).subject, name_of(it.new or it.old), tuple(details_of(it))
@@ -90,10 +90,6 @@ class Plan(NamedTuple):
             for it in changes
         )
         return Applied(name, tuple(shown), dry_run, tuple(self.hazards))
-
-
-def _has_command(change: Change) -> bool:
-    return bool(record_kind(change.page).subject)
 
 
 class Done(NamedTuple):
@@ -151,14 +147,14 @@ async def change(
     return await conclude(client, plan, contents, by, repeated, awaits_hosts=awaits_hosts)
 
 
-async def plan_of(client: _Client, call: Callable[[_Client], Awaitable[object]]) -> Applied:
-    """Return what a call of one of the client's methods would change, without changing anything.
+async def plan_of(call: Awaitable[object]) -> Applied:
+    """Return what a coroutine of a client would change, without changing anything.
 
-    The method's first write must be that of a configuration record.
+    The coroutine must not have started, and its first write must be a call of `change`.
     """
     token = _is_planning.set(True)
     try:
-        await call(client)
+        await call
     except _Planned as planned:
         return planned.plan.shown(dry_run=True)
     finally:

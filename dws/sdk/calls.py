@@ -6,7 +6,6 @@ them. The blocking client's driver blocks the thread instead, and needs no event
 The methods that write import the rules about protected content themselves, so that readers start sooner.
 """
 
-import logging
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -83,7 +82,6 @@ _UPLOAD_BATCH_BYTES: Final = 8 * MIB
 #: Expiry times are whole seconds, and pages with the same time are removed in the order of their names.
 _HEADERS_EXTRA_KEEP_S: Final = 1.0
 
-_log = logging.getLogger("dws.client")
 _EMPTY_REPLIES_MAX: Final = 1_000
 
 _File = TypeVar("_File")

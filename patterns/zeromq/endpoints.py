@@ -132,7 +132,7 @@ def _needs_ipv6(endpoint: str) -> bool:
     host = _host_of(endpoint)
     if not host or is_ip(host):
         return _is_written_as_ipv6(endpoint)
-    return bool(is_ipv6_only(host))
+    return is_ipv6_only(host)
 
 
 def _name_in(endpoint: str) -> str:

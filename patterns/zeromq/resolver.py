@@ -65,10 +65,10 @@ def known_addresses(host: str, timeout_s: float = _FIRST_WAIT_S) -> list[str]:
     return name.addresses
 
 
-def is_ipv6_only(name: str) -> bool | None:
-    """Return True if the host name has only IPv6 addresses, or None if no lookup has succeeded yet."""
+def is_ipv6_only(name: str) -> bool:
+    """Return True if the host name has only IPv6 addresses. It is False until a lookup has succeeded."""
     addresses = resolve(name).addresses
-    return is_ipv6(addresses[0]) if addresses else None
+    return bool(addresses) and is_ipv6(addresses[0])
 
 
 def resolve(host: str, follower: object = None) -> "Name":

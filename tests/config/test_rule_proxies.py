@@ -76,7 +76,7 @@ def test_commands_change_and_remove_the_proxies_of_rules_but_keep_their_guards(f
             "set",
         )
 
-        [planned] = admin.internal.run(plan_of, lambda it: it.remove_proxy(f"{file.host}/*.php")).changes
+        [planned] = admin.internal.run(lambda it: plan_of(it.remove_proxy(f"{file.host}/*.php"))).changes
         assert (planned.action, planned.kind, len(names(file))) == ("change", "domain", 3)
         admin.remove_proxy(f"{file.host}/*.php")
         assert (names(file), visit(file, "/a.php").status) == (["/api", "/api#2"], 403)

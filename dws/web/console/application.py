@@ -175,7 +175,7 @@ async def dispatch(call: Call) -> Document | Struct | None:
     if not (handler in _PLANNED and is_dry_run(call.request)):
         return await handler(call, *arguments)
     # The handler checks the grants as usual, so a plan tells its caller no more than the change would.
-    plan = await plan_of(call.client, lambda _: handler(call, *arguments))
+    plan = await plan_of(handler(call, *arguments))
     return {"dry_run": True, "changes": plan.changes, "hazards": [it.document() for it in plan.hazards]}
 
 
