@@ -197,7 +197,7 @@ async def bucket_in_use(
 def setting_change(world: World, bucket: Bucket) -> Change:
     """Return the change of the settings of an existing bucket or folder, which may have no record yet.
 
-    Whoever names a shorter history means to purge the older versions.
+    A shorter history is no hazard here, because a caller who asks for one means to purge the older versions.
     """
     wanted = Change.to(world.config, bucket, is_reviewed=True)
     old = wanted.old or world.config.buckets.get(bucket.name) or Bucket(bucket.name)

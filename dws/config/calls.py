@@ -8,7 +8,9 @@ from dws.config.proxy_calls import ProxyCalls
 
 
 class ChangeCalls(BucketCalls, DomainCalls, KeyCalls, PasswordCalls, ProxyCalls):
-    """Where a method takes `by`, that is the author in the audit log. The default is `user@host`.
+    """The client methods that change buckets, domains, access keys, passwords and proxies.
+
+    The parameter `by` is the author in the audit log. The default is `user@host`.
 
     In a cluster with keys, changes need the admin role. When a method returns, its change is in force at
     every gateway. Changes raise Conflict if another client changed the same record at the same time, and

@@ -112,7 +112,12 @@ class Change(NamedTuple):
 
     @property
     def order(self) -> tuple[int, str]:
-        """Protections come first, then domains, and lifted guards last. Equal ones are written together."""
+        """The sort key of a plan. Changes with the same key are written together.
+
+        The ranks are: 0 buckets that open nothing, 1 other records such as keys, 2 passwords, 3 domains and
+        proxies, 4 buckets that open something, 5 removals of passwords, and 6 changes without an effect.
+        An interrupted plan has therefore added its protections before it publishes or lifts anything.
+        """
         if self.host:
             return DOMAINS_RANK, self.host
         if not self.has_effect:

@@ -316,6 +316,9 @@ async def _protects(client: ClientCalls, change: Change) -> bool:
 
 
 def _protection(domain: Domain) -> Domain:
-    """Return a domain without its HSTS and its upstreams, which must be able to leave a host that is down."""
+    """Return the settings of a domain that every host must have before a change counts as in force.
+
+    HSTS and upstreams are left out, so that a proxy can be moved away from a host that is down.
+    """
     rules = (without_proxy(replace(it, login_upstreams=(), on=())) for it in domain.rules)
     return replace(domain, hsts_s=None, rules=tuple(filter(None, rules)))

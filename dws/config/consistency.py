@@ -94,7 +94,10 @@ def _check_unreserved(host: str, status: ClusterStatus) -> None:
 def _implied(
     world: World, after: ClusterConfig, hosts: dict[str, None], asked: dict[str, Change]
 ) -> Iterator[Change]:
-    """Yield the changes that the proxies and error pages of some domains need. They replace those `asked`."""
+    """Yield the changes that the proxies and error pages of some domains need.
+
+    `asked` has the plan's own changes by page name. A yielded change replaces the one for the same page.
+    """
     config = world.config
     for proxy in (it for it in after.in_use(Proxy) if it.host in hosts):
         domain, own = after.domains.get(proxy.host), asked.get(page := page_of(proxy))
@@ -116,7 +119,11 @@ def _implied(
 
 
 def _ends(config: ClusterConfig, domain: Domain | None, proxy: Proxy, change: Change | None) -> bool:
-    """Return True if a proxy ends with its domain, would return with it, or is taken over by a rule."""
+    """Return True if a plan must also remove a proxy. `domain` is the result of the plan's `change`.
+
+    That is so if the domain is removed, if the proxy is left over from an earlier domain of the same name, or
+    if a rule takes over the proxy's address.
+    """
     if domain is None or proxy.host not in config.domains:
         return True
     return bool(change and not change.is_implied) and any(replaces(it, proxy) for it in domain.rules)

@@ -288,7 +288,10 @@ def _check_same_settings(config: ClusterConfig, existing: Proxy, new: Proxy, err
 
 
 def _check_no_maintenance(domain: Domain, proxy: Proxy) -> None:
-    """Raise Refused if a maintenance page would hide a new proxy. A file may have both, but knows of both."""
+    """Raise Refused if a maintenance page would hide a new proxy.
+
+    Only a command is refused. The author of a file sees the page and the proxy together.
+    """
     takers = (it for it in enumerate(domain.rules) if it[1].has_action and takes_all(it[1], as_rule(proxy)))
     for index, rule in islice(takers, 1):
         if rule.respond == MAINTENANCE_STATUS:
@@ -309,7 +312,7 @@ def _changes_for(world: World, proxy: Proxy, error_page: bytes | None) -> list[C
         with_proxy(it, proxy) if at == proxy.rule_number else it for at, it in enumerate(domain.rules, 1)
     )
     domain = replace(domain, rules=tuple(rules))
-    # The upstreams have their hosts already, which the validation keeps if it finds them stored.
+    # The validation keeps the hosts only of stored upstreams, so it gets a configuration that has these.
     domain = checked_domain(config.with_records(domain), domain, proxies.host_ids(world.status))
     return [*changes, Change.to(config, domain, entry=proxy_entry("set", proxy))]
 

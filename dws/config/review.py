@@ -107,12 +107,14 @@ class Review:
         return self._world.config.with_records(*(it.new for it in self._changes if it.host))
 
     def _stage(self, rank: int) -> None:
+        """Apply the reviewed changes to the configuration that later steps see, and begin the next rank."""
         self._config = self._config.with_records(*(it.new for it in self._unstaged if _is_indexed(it)))
         if rank == DOMAINS_RANK != self._rank:
             self._routed = self._config.with_records(*(it.new for it in self._changes if it.host))
         self._rank, self._unstaged = rank, []
 
     def _need(self, records: Iterable[Setting], **options: Any) -> None:
+        """Add records to the write of the current change, unless the plan writes their pages anyway."""
         for change in (Change.to(self._world.config, it, **{"is_implied": True} | options) for it in records):
             if change.page not in self._written:
                 self._written.add(change.page)

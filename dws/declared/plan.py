@@ -80,7 +80,7 @@ def _declared(
 
 def _checked_variables(world: FileWorld, names: list[str], before: Mark) -> tuple[str, ...]:
     """Return the variables for a record's mark. Only a variable that has provided the secret may be unset."""
-    # A command's record has had no variable yet, and 0.8.0 has not stored their names.
+    # The earlier variables are unknown if a command made the record, or if 0.8.0 wrote its mark.
     is_unknown = not before.file or (before.secret and not before.variables)
     for name in () if is_unknown else names:
         if name not in before.variables and not world.env.get(name, "").strip():

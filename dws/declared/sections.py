@@ -78,7 +78,7 @@ class Section(ABC, Generic[_R]):
     needs_prune: ClassVar[bool] = False
     """True if dropping any table takes something offline, or ends a protection."""
     lasting: ClassVar[_Texts] = ()
-    """The TOML keys for which the same is true. Giving one another value is an ordinary edit."""
+    """The TOML keys that only `--prune` may drop. Changing their values is an ordinary edit."""
     needs_secret: ClassVar[bool] = False
 
     @abstractmethod

@@ -35,7 +35,7 @@ def _is_incomplete(seen: object, stored: object) -> bool:
         values = msgspec.structs.astuple(seen)
         names = seen.__struct_encode_fields__ if isinstance(stored, dict) else range(len(values))
         known = dict(zip(names, values, strict=True))
-        # A structure that also stores its defaults has every new field. Only one with a value is in use.
+        # If a structure stores its defaults too, an unknown field counts only if its value is not empty.
         omits_defaults = seen.__struct_config__.omit_defaults
         return any(
             _is_incomplete(known[name], value) if name in known else omits_defaults or bool(value)

@@ -256,7 +256,7 @@ def public_names(values: Mapping[str, Any], site_hosts: Collection[str] = ()) ->
 def own_port_name(values: Mapping[str, Any], api: str, is_https: bool) -> str:
     """Return the name to show for the own port of `s3` or `console`, or "" if the gateway's address will do.
 
-    With HTTPS it does not, because only the gateway's names get certificates.
+    With HTTPS, an address is not enough, because only the gateway's names get certificates.
     """
     hostname = values["hostname"]
     is_certified = is_https and hostname and not (hostname == LOCALHOST and values["tls_cert"])

@@ -116,7 +116,10 @@ def all_relayed(config: ClusterConfig) -> list[Proxy]:
 
 
 def with_rule_headers(config: ClusterConfig, proxy: Proxy) -> Proxy:
-    """Return a proxy as its owner sees it: with its rule's headers, which gateways apply as a rule's."""
+    """Return a proxy with the headers of its rule, for commands that show or edit it.
+
+    Gateways do not need this, because they apply those headers with those of the domain's other rules.
+    """
     if not proxy.rule_number:
         return proxy
     rule = config.domains[proxy.host].rules[proxy.rule_number - 1]

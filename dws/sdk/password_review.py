@@ -128,7 +128,7 @@ def _scopes_by_host(config: ClusterConfig) -> _ScopesByHost:
     """Return the scopes of the passwords by the host name that their folder could be mistaken for."""
     found: _ScopesByHost = {}
     for scope in config.passwords:
-        # Parsing a host name is slow, and an ASCII one needs only this.
+        # Parsing a host name is slow, so an ASCII name is only normalized.
         name = top_folder(scope[0])
         host = name.lower().removesuffix(".") if name.isascii() else host_and_path(f"http://{name}")[0]
         found.setdefault(host, []).append(scope)

@@ -158,6 +158,7 @@ class ClusterConfig:
         return self.with_pages({page: replace(self.stored(page), setting=it) for page, it in pages.items()})
 
     def with_pages(self, pages: Mapping[str, Stored]) -> "ClusterConfig":
+        """Return the configuration with these decoded pages, by name, in place of the present ones."""
         if not pages:
             return self
         after = copy(self)

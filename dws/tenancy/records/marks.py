@@ -1,7 +1,6 @@
 """The mark with which a record of any kind remembers the file of `dws apply` that declared it.
 
-The mark is an entry of the page's metadata beside the record's document, so no record type has a field for
-it.
+The mark is an entry of the page's metadata beside the record's document, so no record type needs a field.
 """
 
 from typing import Final
@@ -21,7 +20,7 @@ class Mark(Struct, frozen=True, omit_defaults=True):
         file: The `name` in the file.
         keys: Those of the file's keys that have no effect unless a file sets them, such as `lifecycle`.
         secret: A salted hash of the record's secret, by which the next run sees that a variable has changed.
-        variables: The names of the variables that have provided the secret. 0.8.0 has not stored them.
+        variables: The names of the variables that have provided the secret. 0.8.0 did not store them.
     """
 
     file: str = ""
