@@ -545,10 +545,6 @@ class Relay:
                 server, call.request.method, call.request.target, reason, monotonic()
             )
 
-    def _start_probes(self, now: float) -> None:
-        for server in self._upstreams.due_probes(now):
-            self._start(self._probe(server))
-
     async def _probe(self, server: _Server) -> None:
         asks = not server.answer  # `dws proxy` shows the first response
         if not (asks or self.proxy.health_path) and monotonic() < server.responded_at + PROBE_EVERY_S / 2:
@@ -594,7 +590,8 @@ class Relay:
 
     def _tick(self) -> None:
         now, self._wake_at = monotonic(), inf
-        self._start_probes(now)
+        for server in self._upstreams.due_probes(now):
+            self._start(self._probe(server))
         for call in self._calls:
             call.check(now)
         for server in self._upstreams.reports:
