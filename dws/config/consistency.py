@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from dws.config.change import ADD, KEEP, Change, World, removed
+from dws.config.entries import proxy_entry
 from dws.errors import BadRequest, OverBound, Refused
 from dws.primitives.printable import shell_word
 from dws.primitives.versions import old_peer_refusal
@@ -102,12 +103,16 @@ def _implied(
     for proxy in (it for it in after.in_use(Proxy) if it.host in hosts):
         domain, own = after.domains.get(proxy.host), asked.get(page := page_of(proxy))
         change = own or Change.to(config, proxy, is_implied=True, mark=config.stored(page).mark)
-        if own is None and _ends(config, domain, proxy, asked.get(DOMAINS + proxy.host)):
-            yield Change.to(config, removed(proxy, world.now), is_implied=True, mark=change.mark)
+        of_domain = asked.get(DOMAINS + proxy.host)
+        ended = change._replace(new=removed(proxy, world.now)).classified(config)
+        # A proxy ends with its domain, and one that was left over must not come back with a domain.
+        if own is None and (domain is None or proxy.host not in config.proxies):
+            yield ended
         elif domain is None or not (domain.prefix or domain.is_for_proxies):
-            if own or proxy.host in config.proxies:
-                with (own or asked[DOMAINS + proxy.host]).blamed():
-                    raise Refused(_lacks_domain(proxy, is_asked=bool(own)))
+            with (own or asked[DOMAINS + proxy.host]).blamed():
+                raise Refused(_lacks_domain(proxy, is_asked=bool(own)))
+        elif own is None and of_domain and not of_domain.is_implied and _is_taken_over(proxy, domain):
+            yield ended._replace(entry=proxy_entry("rm", proxy))
         elif overtakable_rule(domain, proxy) is not None and not proxy.precedes_rules:
             # A proxy that 0.8.0 has stored behind a rule stays there until its owner asks for it.
             if own or not _is_hidden(config, proxy):
@@ -118,15 +123,8 @@ def _implied(
             yield Change.to(config, removed(error_page, world.now), is_implied=True)
 
 
-def _ends(config: ClusterConfig, domain: Domain | None, proxy: Proxy, change: Change | None) -> bool:
-    """Return True if a plan must also remove a proxy. `domain` is the result of the plan's `change`.
-
-    That is so if the domain is removed, if the proxy is left over from an earlier domain of the same name, or
-    if a rule takes over the proxy's address.
-    """
-    if domain is None or proxy.host not in config.domains:
-        return True
-    return bool(change and not change.is_implied) and any(replaces(it, proxy) for it in domain.rules)
+def _is_taken_over(proxy: Proxy, domain: Domain) -> bool:
+    return any(replaces(it, proxy) for it in domain.rules)
 
 
 def _lacks_domain(proxy: Proxy, *, is_asked: bool) -> str:

@@ -34,7 +34,7 @@ def entry(action: str, target: str, detail: str = "") -> AuditEntry:
 
 def entries_for(change: Change, config: ClusterConfig) -> list[AuditEntry]:
     """Return the entries of a change, given the configuration before it."""
-    if change.is_implied or change.action == KEEP:
+    if change.action == KEEP or (change.is_implied and not change.entry):
         return []
     if change.entry:
         return [change.entry]

@@ -207,7 +207,7 @@ class ProxyCalls(SiteCalls):
             has_others = any(it.key != proxy.key for it in config.proxies.get(proxy.host, ()))
             if domain.is_for_proxies and not (domain.rules or domain.aliases or has_others):
                 domain = removed(domain, world.now)
-            logged = proxy_entry("rm", proxy)
+            logged = None if changes else proxy_entry("rm", proxy)
             changes.append(Change.to(config, domain, is_implied=bool(changes), entry=logged))
         # The proxy's host may be the one that is down.
         await change(self, world, changes, by, Consent.of(allow_public=allow_public), awaits_hosts=False)

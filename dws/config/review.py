@@ -113,9 +113,9 @@ class Review:
             self._routed = self._config.with_records(*(it.new for it in self._changes if it.host))
         self._rank, self._unstaged = rank, []
 
-    def _need(self, records: Iterable[Setting], **options: Any) -> None:
+    def _need(self, records: Iterable[Setting], logged: AuditEntry | None = None) -> None:
         """Add records to the write of the current change, unless the plan writes their pages anyway."""
-        for change in (Change.to(self._world.config, it, **{"is_implied": True} | options) for it in records):
+        for change in (Change.to(self._world.config, it, is_implied=True, entry=logged) for it in records):
             if change.page not in self._written:
                 self._written.add(change.page)
                 self._needed.append(change)
@@ -161,7 +161,7 @@ class Review:
             if is_closed(app) and top_folder(app.prefix) == change.new.name:
                 if config.stored(page).version == config.stored(change.page).version:
                     opened = AppGroups(app.prefix, removed_at=self._world.now)
-                    self._need([opened], is_implied=False, entry=entry("bucket allow-app", app.prefix))
+                    self._need([opened], entry("bucket allow-app", app.prefix))
 
     async def _expiry_hazards(self, before: Mapping[str, Bucket], bucket: Bucket) -> list[Hazard]:
         """Return a hazard if a new rule would delete old files that no history keeps."""
@@ -187,7 +187,7 @@ class Review:
         client, config, old, new = self._client, self._config, change.old, change.new
         hazards = await self._uncovering_hazards(new.host)
         if old is None or old.target != new.target:
-            hazards = await self._follow_passwords(change)
+            hazards += await self._follow_passwords(change)
             bucket = config.buckets.get(top_folder(new.prefix))
             if bucket and bucket.is_site is None:
                 self._need([replace(bucket, is_site=True)])

@@ -11,7 +11,17 @@ from dws.config.change import CHANGE, Change
 from dws.config.tables import Table, shown, table_of, toml_value
 from dws.tenancy.passwords import shown_prefix
 from dws.tenancy.proxies import PLACEHOLDERS, hosts_of, upstream_texts
-from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LockLimits, Proxy, SitePassword
+from dws.tenancy.records import (
+    ROOT,
+    AccessKey,
+    AppGroups,
+    Bucket,
+    Domain,
+    HostCertificate,
+    LockLimits,
+    Proxy,
+    SitePassword,
+)
 from dws.tenancy.records.access_keys import Right
 from dws.tenancy.records.alerts import Receiver
 from dws.tenancy.records.backups import BackupSchedule
@@ -25,8 +35,10 @@ _RULE_SECRETS: Final = ("passwords", "request_headers", "request_headers_env")
 def name_of(record: Any) -> str:
     """Return the name of a record among those of its kind."""
     match record:
-        case Domain():
+        case Domain() | HostCertificate():
             return record.host
+        case AppGroups():
+            return record.prefix
         case SitePassword():
             return f"{shown_prefix(record.prefix)} for {record.user}" + " (previews)" * record.previews
         case Receiver():

@@ -139,7 +139,12 @@ def _site_and_domain(text: str) -> tuple[str, str]:
         return "", _domain(text.partition("://")[2].partition("/")[0])
     prefix = f"{checked_site('/' + text.removeprefix('/'))}/"
     host = re.split("[/#]", text)[0]
-    return prefix, host and _domain(host) + text[len(host) :].removesuffix("/")
+    try:
+        return prefix, host and _domain(host) + text[len(host) :].removesuffix("/")
+    except BadName:
+        if "/" not in text.removesuffix("/"):
+            raise
+        return prefix, ""  # a path whose first folder could not be a host name
 
 
 def _domain(text: str) -> str:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from dws.config.change import Change, World, removed
 from dws.config.consistency import completed
+from dws.config.entries import entries_for
 from dws.errors import BadRequest, OverBound, Refused
 from dws.protocol.limits import CONFIG_MAX_PAGES, PROXIES_MAX
 from dws.protocol.messages import FrontEndStatus
@@ -54,6 +55,7 @@ def names_after(stored, wanted):
         ([domain(API_RULE)], [ROOT], [("a.test/api", True), ("a.test", False)]),
         ([domain(), API], [domain(Rule(respond=503))], [("a.test/api", False)]),
         ([API], [domain()], []),
+        ([Domain("a.test", redirect_to="https://b.test"), API], [domain()], []),
         (
             [domain(replace(FRONT, path="/a*"), Rule(respond=404))],
             [API],
@@ -89,6 +91,11 @@ def test_proxies_of_a_domain_are_in_an_order_in_which_each_gets_requests(stored,
 def test_plan_whose_result_cannot_work_is_refused(stored, wanted, reason):
     with pytest.raises((BadRequest, Refused), match=reason):
         planned(stored, wanted)
+
+
+def test_takeover_by_an_unchanged_rule_is_audited_so_that_it_is_written():
+    _, [change] = planned([domain(API_RULE), API], [domain(API_RULE)])
+    assert [(it.action, it.target) for it in entries_for(change, config_of())] == [("proxy rm", "a.test/api")]
 
 
 def test_name_can_move_between_two_domains_in_one_plan():
