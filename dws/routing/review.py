@@ -1,9 +1,10 @@
 """Reviews a change of a domain's rules, aliases or folder for what it would expose. There is no I/O."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import lru_cache
 from ipaddress import ip_network
 from itertools import product
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from dws.access.password_settings import setting_for
@@ -11,12 +12,14 @@ from dws.access.path_patterns import Pattern
 from dws.access.visibility import is_listable, published_at, visibility
 from dws.errors import ErrorReason
 from dws.hazards import ALLOW_LOSSES, Hazard, exposure
+from dws.protocol.addresses import is_loopback
 from dws.routing.proxies import proxies_of
 from dws.routing.table import compile_table
 from dws.routing.validation import MAINTENANCE_STATUS, takes_all
 from dws.tenancy.config import ClusterConfig, PasswordSetting, top_folder
 from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix, shown_prefix
 from dws.tenancy.records import Domain, Proxy, Rule, SitePassword
+from dws.tenancy.upstreams import UNIX, parse_upstream
 
 #: A fixed response with such a status keeps visitors from what is behind it, as a block does.
 _DENIALS: Final = (401, 403, 404, 410)
@@ -198,30 +201,52 @@ def _opened_upstreams(before: ClusterConfig, after: ClusterConfig, new: Domain) 
     if not (doors := proxies_of(after, new)):
         return
     earlier = proxies_of(before, old) if (old := before.domains.get(new.host)) else []
-    reached = {up for door in doors for up in door.upstreams}
-    for domain in (it for it in before.domains.values() if it.is_guarded):
-        senders: list[Rule | Proxy] = [*domain.rules, *before.proxies.get(domain.host, ())]
-        if reached.isdisjoint(up for it in senders for up in it.upstreams):
-            continue
-        folders = [f"{it.path}/" for it in proxies_of(before, domain)]
+    for request, paths in _guarded_requests(before).items():
+        if ways := _open_ways(after, doors, request):
+            yield from product(paths, ways - _open_ways(before, earlier, request))
+
+
+class _Request(NamedTuple):
+    """A request as the `servers` of a proxy get it."""
+
+    servers: frozenset[tuple[str, str]]
+    method: str
+    path: str
+
+
+@lru_cache(1)
+def _guarded_requests(config: ClusterConfig) -> dict[_Request, set[str]]:
+    """Return samples of the requests that reach an upstream only through a guard, with the guards' paths."""
+    found: dict[_Request, set[str]] = {}
+    for domain in (it for it in config.domains.values() if it.is_guarded):
+        folders = [f"{it.path}/" for it in proxies_of(config, domain)]
         methods = {"GET"}.union(*(it.methods for it in domain.rules))
-        for path, method in product(_guarded_samples(domain, folders), methods):
-            rules, proxy = _reading(before, domain.host, path, method)
+        for path, method in product(_guarded_samples(domain, folders) if folders else (), methods):
+            rules, proxy = _reading(config, domain.host, path, method, has_file=False)
             if rules and isinstance(proxy, Proxy):
                 sent = proxy.base_path + (path.removeprefix(proxy.path) if proxy.strip_prefix else path)
-                known = _open_ways(before, earlier, proxy, method, sent)
-                for way in _open_ways(after, doors, proxy, method, sent) - known:
-                    yield from ((f"{domain.host}{it.path}", way) for it in rules)
+                paths = found.setdefault(_Request(_servers_of(proxy), method, sent), set())
+                paths.update(f"{domain.host}{it.path}" for it in rules)
+    return found
 
 
-def _open_ways(config: ClusterConfig, doors: list[Proxy], proxy: Proxy, method: str, sent: str) -> set[str]:
-    """Return the addresses at which anyone can make one of the `doors` send a path to a proxy's upstream."""
+def _servers_of(proxy: Proxy) -> frozenset[tuple[str, str]]:
+    """Return the host and the address of each upstream, whatever its group and its spelling of loopback."""
+    addresses = ((it.host_id, parse_upstream(it.url)) for it in proxy.upstreams)
+    return frozenset(
+        (host, it.url if it.scheme == UNIX else f"{'' if is_loopback(it.host) else it.host}:{it.port}")
+        for host, it in addresses
+    )
+
+
+def _open_ways(config: ClusterConfig, doors: list[Proxy], request: _Request) -> set[str]:
+    """Return the addresses at which anyone can make one of the `doors` send a request."""
     ways = set()
-    for door in (it for it in doors if set(it.upstreams) & set(proxy.upstreams)):
-        if sent.startswith(f"{door.base_path}/"):
-            path = door.path * door.strip_prefix + sent.removeprefix(door.base_path)
+    for door in (it for it in doors if request.path.startswith(f"{it.base_path}/")):
+        if request.servers & _servers_of(door):
+            path = door.path * door.strip_prefix + request.path.removeprefix(door.base_path)
             has_password = setting_for(config, password_prefix(config.domains[door.host], path))
-            rules, target = _reading(config, door.host, path, method)
+            rules, target = _reading(config, door.host, path, request.method, has_file=False)
             if not (has_password or rules) and isinstance(target, Proxy) and target.key == door.key:
                 ways.add(door.host + path.removesuffix("-"))
     return ways
@@ -244,16 +269,17 @@ def serves_file(config: ClusterConfig, domain: Domain, name: str) -> bool:
 
 
 def _reading(
-    config: ClusterConfig, host: str, path: str, method: str = "GET"
+    config: ClusterConfig, host: str, path: str, method: str = "GET", *, has_file: bool = True
 ) -> tuple[list[Rule], Proxy | Rule | None]:
     """Return the rules that restrict a request without headers, and what answers it in place of a file.
 
-    A fixed refusal counts as a restriction of the answer that would follow.
+    A fixed refusal counts as a restriction of the answer that would follow. Without `has_file`, the request
+    also reaches a proxy that stands behind the site.
     """
     table = compile_table(config, host, ())
     unmet = table.rules.unmet(method, host, lambda name: ())
     rules = [it.rule for it in table.rules.guarding([path], unmet) if it.rule.restricts]
-    backend = table.backend_at(path) or (None if table.has_folder else table.root_backend)
+    backend = table.backend_at(path) or (None if table.has_folder and has_file else table.root_backend)
     for found, _ in table.rules.matching(path, unmet):
         if backend and backend.precedes == found.source:
             break

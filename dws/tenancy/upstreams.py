@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Collection
+from functools import lru_cache
 from ipaddress import ip_address
 from posixpath import normpath
 from typing import Final
@@ -82,6 +83,7 @@ def parse_target(text: str) -> Upstream:
     return replace(upstream, group=group, base_path=path)
 
 
+@lru_cache(4_096)
 def parse_upstream(text: str, strip_prefix: bool = False, tls_name: str = "") -> Upstream:
     """Parse a URL without a path, HOST:PORT, a port, a container's name or a socket. Raises ValueError."""
     text = text.strip()

@@ -7,7 +7,16 @@ from dws.errors import BadRequest, Refused
 from dws.routing.review import rule_hazards
 from dws.routing.validation import RuleError, checked_domain
 from dws.tenancy.proxies import check_names_free, served_prefix
-from dws.tenancy.records import Bucket, Domain, HostCertificate, ProxyUpstream, Rule, SitePassword, view_of
+from dws.tenancy.records import (
+    Bucket,
+    Domain,
+    HostCertificate,
+    Proxy,
+    ProxyUpstream,
+    Rule,
+    SitePassword,
+    view_of,
+)
 from dws.tenancy.records.domains import split_domain
 from tests.tenancy.test_config import config_of
 
@@ -188,3 +197,14 @@ def test_review_finds_only_the_changes_that_expose_something(old, new, others, h
     before, after = (config_of(PRIVATE, *stored(*others, it)) for it in (old, new))
     found = [it.text for it in rule_hazards(before, after, SHOP.host)]
     assert len(found) == bool(hazard) and all(hazard in it for it in found)
+
+
+@pytest.mark.parametrize("prefix", ["", "/other/"])
+@pytest.mark.parametrize(
+    "upstream", [ProxyUpstream("http://localhost:1", group="east"), ProxyUpstream("http://127.0.0.1:1")]
+)
+def test_guarded_upstream_is_recognized_in_a_group_behind_a_site_and_by_another_name(upstream, prefix):
+    guarded = Domain("a.test", is_for_proxies=True, rules=(Rule(allow=("10.0.0.0/8",), proxy=(":1",)),))
+    before = config_of(guarded, Domain("b.test", prefix, is_for_proxies=not prefix))
+    [hazard] = rule_hazards(before, before.with_records(Proxy("b.test", upstreams=(upstream,))), "b.test")
+    assert hazard.names == ["a.test/* (at b.test/)"]
