@@ -46,6 +46,7 @@ from dws.protocol.names import (
     kind_of,
     parse_version,
 )
+from dws.routing.proxies import all_relayed
 from dws.runtime.spill import SpilledList, difference
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
@@ -561,6 +562,15 @@ class ConfigRestore:
         refused = self._store_missing(actions)
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
+        hosts = {"", *host_ids(self._job.status).values()}
+        for proxy in all_relayed(self._saved_config):
+            page = DOMAINS + proxy.host if proxy.tag else page_of(proxy)
+            missing = [it for it in proxy.upstreams if it.host_id not in hosts]
+            if missing and actions.get(page) == Outcome.STORE:
+                self._job.warn_once(
+                    f"the upstream {missing[0].label} of {proxy.name} belongs to a host that is not in this"
+                    f" cluster; move it with `dws proxy move {shell_word(missing[0].host_name)} NEW_HOST`"
+                )
         present = (name for name in keys if actions[name] in (Outcome.STORE, Outcome.SAME))
         restored = [keys[name] for name in present if name not in refused]
         for finding in foreign_key_findings(restored, self._job.public_key, time.time()):
@@ -584,12 +594,6 @@ class ConfigRestore:
         if not (saved and isinstance(own, Domain) and own.target == saved.target and not own.removed_at):
             self._job.warn_once(f"the proxy {proxy.name} is not restored, because its domain has changed")
             return Outcome.REFUSED
-        hosts = {"", *host_ids(self._job.status).values()}
-        if missing := [it for it in proxy.upstreams if it.host_id not in hosts]:
-            self._job.warn_once(
-                f"the upstream {missing[0].label} of {proxy.name} belongs to a host that is not in this"
-                f" cluster; move it with `dws proxy move {shell_word(missing[0].host_name)} NEW_HOST`"
-            )
         return Outcome.STORE
 
     def _missing_action(self, entry: BackupEntry, is_too_old: bool) -> Outcome:
