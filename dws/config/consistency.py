@@ -129,7 +129,7 @@ def _is_taken_over(proxy: Proxy, domain: Domain) -> bool:
 
 def _lacks_domain(proxy: Proxy, *, is_asked: bool) -> str:
     if is_asked:
-        return f'a proxy needs a domain that does not redirect; add [domains."{proxy.host}"]'
+        return f'a proxy needs a table [domains."{proxy.host}"], without `redirect_to` or `previews`'
     return f"no request could reach the proxy {proxy.name}; first run `dws proxy rm {shell_word(proxy.name)}`"
 
 

@@ -137,6 +137,10 @@ class ProxyCalls(SiteCalls):
         proxy = proxies.without_upstreams(proxy, proxies.checked_upstreams(remove, host), on)
         proxy = proxies.without_header_rules(proxy, forget_headers)
         added = proxies.pinned(parsed, proxies.host_ids(world.status), on, default_host, before.upstreams)
+        groups = {it.group for it in proxy.upstreams + added}
+        if ended := {it.group for it in before.upstreams if it.group} - groups:
+            advice = "to give its accounts to the other groups, list all the upstreams that remain"
+            raise Refused(f"the group {min(ended)} would have no upstream; {advice}")
         proxies.check_error_page(error_page or b"")
         options = {
             "upstreams": (proxy.upstreams if upstreams is None else ()) + added, "health_path": health_path,

@@ -340,7 +340,9 @@ class Review:
 
     async def _is_served(self, config: ClusterConfig, password: SitePassword) -> bool:
         if not passwords.is_folder_prefix(prefix := password.prefix):
-            return passwords.shown_prefix(prefix).partition("/")[0] in config.domains
+            # Once a domain has a site, the passwords of that folder apply instead.
+            domain = config.domains.get(passwords.shown_prefix(prefix).partition("/")[0])
+            return domain is not None and not domain.prefix
         if password.previews or public_prefixes(config, prefix[:-1]) or covers_proxy(config, prefix):
             return True
         return any(passwords.overlap(prefix, it) for it in await self._client.internal.app_paths(""))

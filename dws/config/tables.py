@@ -37,7 +37,7 @@ _MANAGED: Final = {
     "Proxy": "host path upstreams request_headers response_headers sealed_headers has_error_page"
     " base_path precedes_rules rule_number label tag error_digest",
     "Receiver": "id shown test_id sealed_for digest",
-    "Rule": "upstreams login_upstreams sealed_headers",
+    "Rule": "upstreams login_upstreams sealed_headers secret_sources",
     "SitePassword": "prefix",
 }
 _TIMES: Final = ("created_at", "changed_at", "added_at", "set_at", "removed_at", "revoked_at")
@@ -78,13 +78,16 @@ def blaming(*place: str | int) -> Iterator[None]:
     except BadValue as error:
         raise BadValue(str(error), *place, *error.place) from None
     except RuleError as error:
-        raise BadValue(error.problem, *place, "rules", error.index, error.key) from None
+        raise BadValue(_with_keys(error.problem), *place, "rules", error.index, error.key) from None
     except (ValueError, BadName, BadRequest, ConfigError, Refused) as error:
         if isinstance(error, NotAllowed) or getattr(error, "reason", "") == ErrorReason.OLD_NODE:
             raise
-        # The commands share these validations, so a message may name a flag outside of a quoted command.
-        text = re.sub(r"`.*?`|--([a-z-]+)", lambda it: _as_key(it[1]) if it[1] else it[0], str(error))
-        raise BadValue(text, *place) from None
+        raise BadValue(_with_keys(str(error)), *place) from None
+
+
+def _with_keys(text: str) -> str:
+    """Return a message with the file's keys in place of flags, except within a quoted command."""
+    return re.sub(r"`.*?`|--([a-z-]+)", lambda it: _as_key(it[1]) if it[1] else it[0], text)
 
 
 def _as_key(flag: str) -> str:

@@ -126,7 +126,7 @@ def details_of(change: Change) -> list[str]:
         change.old and change.old.precedes_rules
     ):
         lines.append("+ a place before the rule that would hide it")
-    return lines or ["+ another order, host or hidden value"] * (change.action == CHANGE)
+    return lines or ["+ another order, host, error page or hidden value"] * (change.action == CHANGE)
 
 
 def _lines(record: Any) -> Iterator[str]:

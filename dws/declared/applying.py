@@ -35,8 +35,8 @@ from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.proxies import host_ids
-from dws.tenancy.records import BY_ADMIN, ROOT, AccessKey, Bucket, Proxy
+from dws.tenancy.proxies import check_error_page, host_ids
+from dws.tenancy.records import BY_ADMIN, ROOT, AccessKey, Bucket, Proxy, Rule
 from dws.tenancy.records.alerts import Receiver
 from dws.tenancy.records.backups import SCHEDULE_PAGE, BackupSchedule
 from dws.tenancy.records.proxies import HIDDEN
@@ -67,12 +67,14 @@ class Options(NamedTuple):
 
 
 class _Sent(Struct, frozen=True):
-    """A file that a gateway applies for a client."""
+    """A file that a gateway applies for a client, with the variables and error pages of its rules."""
 
     text: str
     source: Annotated[str, Meta(max_length=_SOURCE_MAX_CHARS)]
     consent: Consent
     dry_run: bool
+    env: dict[str, str] = {}
+    error_pages: dict[str, bytes] = {}
 
 
 def load_file(path: str | os.PathLike[str]) -> File:
@@ -147,7 +149,10 @@ async def apply_sent(client: ClientCalls, key: AccessKey, body: bytes) -> Applie
     except (DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadRequest(f"the request body is not from `dws apply`: {error}") from None
     file = await client.internal.runner.offload(read_file, sent.text.encode(), sent.source)
-    return await apply_file(client, file, Options(sent.consent, sent.dry_run, key.author, key=key))
+    for content in sent.error_pages.values():
+        check_error_page(content)
+    options = Options(sent.consent, sent.dry_run, key.author, sent.env, key)
+    return await apply_file(client, file._replace(error_pages=sent.error_pages), options)
 
 
 async def _sent_if_no_admin(client: ClientCalls, file: File, options: Options) -> Applied | None:
@@ -160,7 +165,9 @@ async def _sent_if_no_admin(client: ClientCalls, file: File, options: Options) -
     try:
         await client.internal.identity()
     except NotAnAdmin:
-        sent = _Sent(file.text, file.source[-_SOURCE_MAX_CHARS:], options.consent, options.dry_run)
+        names = (name for rule in _rules_in(file) for name in rule.secret_headers.values())
+        env, source = {it: options.env.get(it, "") for it in names}, file.source[-_SOURCE_MAX_CHARS:]
+        sent = _Sent(file.text, source, options.consent, options.dry_run, env, dict(file.error_pages))
         link = GatewayLink(bridge.url, "", bridge.token, client.timeout_s)
         return await client.internal.runner.offload(link.post, APPLY, sent, Applied)
     return None
@@ -199,6 +206,10 @@ async def apply_file(client: ClientCalls, file: File, options: Options) -> Appli
         return plan.shown(file.name)
 
 
+def _rules_in(file: File) -> list[Rule]:
+    return [rule for it in file.entries for rule in it.values.get("rules", ())]
+
+
 def _declared_versions(config: ClusterConfig) -> dict[str, int]:
     return {page: it.version for page, it in config.pages.items() if config.declared_by(page)}
 
@@ -212,7 +223,7 @@ async def _planned(client: ClientCalls, file: File, options: Options) -> Plan:
     changes = await offload(wanted_changes, file, world)
     if scope is not None:
         # Others may use the same file name, and what they declare must not count as dropped.
-        changes = [it for it in changes if it.place or scope.may_drop(it)]
+        changes = [it for it in changes if it.place or it.is_implied or scope.may_drop(it)]
     if identity := await client.internal.identity():
         check_keeps_access(identity.author, changes)
         # An access key may not even mark the schedule.
@@ -230,8 +241,7 @@ async def _planned(client: ClientCalls, file: File, options: Options) -> Plan:
 
 
 async def _read_world(client: ClientCalls, file: File, env: Mapping[str, str]) -> FileWorld:
-    rules = (rule for it in file.entries for rule in it.values.get("rules", ()))
-    has_upstreams = any(it.proxy or it.forward_auth for it in rules)
+    has_upstreams = any(it.proxy or it.forward_auth for it in _rules_in(file))
     has_upstreams |= any(it.section.record_type is Proxy for it in file.entries)
     world, buckets = await read_world(client, () if has_upstreams else None), {}
     for entry in (it for it in file.entries if it.section.record_type is Bucket):

@@ -128,7 +128,7 @@ def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
             if key == "domains" and "$" in str(place[-1]):
                 raise BadValue("the file does not expand variables; write the name itself")
             values = values_of(section.record_type, table, section.extras)
-            if not all(re.fullmatch(r"[A-Za-z_]\w{0,99}", it) for it in section.variables(values)):
+            if not all(re.fullmatch(r"[A-Za-z_]\w{0,99}", it) for it in section.variables(values).values()):
                 place_of_key = [SECRET_ENV] if SECRET_ENV in values else []
                 raise BadValue("give the name of an environment variable, without $", *place_of_key)
         yield Entry(section, str(place[-1]), values, place, frozenset(table))

@@ -9,13 +9,14 @@ from dws.config.change import ADD, REMOVE, Change
 from dws.config.tables import BadValue, blaming
 from dws.config.views import name_of, table_for
 from dws.declared.file import Entry, File
-from dws.declared.sections import SECRET_ENV, SECTIONS, FileWorld, Section
+from dws.declared.sections import SECRET_ENV, SECTIONS, FileWorld, Section, check_is_set
 from dws.errors import ErrorReason
 from dws.hazards import Hazard
-from dws.routing.proxies import proxies_of
+from dws.routing.proxies import as_rule, proxies_of
+from dws.routing.validation import takes_all
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import hash_password
-from dws.tenancy.records import AccessKey, Domain, record_kind
+from dws.tenancy.records import AccessKey, Domain, Rule, record_kind
 from dws.tenancy.records.alerts import Receiver
 from dws.tenancy.records.marks import Mark
 from dws.tenancy.records.proxies import error_page_of
@@ -78,16 +79,14 @@ def _declared(
     return change.classified(world.config)
 
 
-def _checked_variables(world: FileWorld, names: list[str], before: Mark) -> tuple[str, ...]:
-    """Return the variables for a record's mark. Only a variable that has provided the secret may be unset."""
-    # The earlier variables are unknown if a command made the record, or if 0.8.0 wrote its mark.
-    is_unknown = not before.file or (before.secret and not before.variables)
-    for name in () if is_unknown else names:
-        if name not in before.variables and not world.env.get(name, "").strip():
-            raise BadValue(
-                f"the variable {name} is new in this table, but is not set; set it, or correct its name"
-            )
-    return tuple(dict.fromkeys(names)) or before.variables
+def _checked_variables(world: FileWorld, variables: dict[str, str], before: Mark) -> tuple[str, ...]:
+    """Return the variables for a record's mark. Only a variable that has provided a secret may be unset."""
+    uses = {f"{key}={name}": name for key, name in variables.items()}
+    # A command's record has had no variable yet, and 0.8.0 has not stored their names.
+    if before.file and (before.variables or not before.secret):
+        for name in (name for use, name in uses.items() if use not in before.variables):
+            check_is_set(world, name)
+    return tuple(uses) or before.variables
 
 
 def _error_pages(before: ClusterConfig, world: FileWorld, changes: list[Change]) -> Iterator[Change]:
@@ -146,17 +145,23 @@ def _dropped_addresses(config: ClusterConfig, changes: list[Change]) -> Iterator
         old, new = config.domains[host], after.domains[host]
         yield from (f"alias {it}" for it in old.aliases if not after.domain_of(it))
         proxies = proxies_of(after, new)
-        if (
-            new.is_for_proxies
-            and not old.is_for_proxies
-            and not (proxies or any(it.has_action for it in new.rules))
-        ):
+        is_replaced = _takes_root(after, new) and not _takes_root(config, old)
+        if new.is_for_proxies and not (old.is_for_proxies or is_replaced):
             yield f"the target of domain {host}"
         # A proxy that only gets another path, or only other upstreams, has been edited.
         names, urls = {it.name for it in proxies}, {up.url for it in proxies for up in it.upstreams}
         for proxy in proxies_of(config, old):
             if proxy.name not in names and urls.isdisjoint(it.url for it in proxy.upstreams):
                 yield f"proxy {proxy.name}"
+
+
+def _takes_root(config: ClusterConfig, domain: Domain) -> bool:
+    """Return True if a rule or a proxy answers all paths of a domain."""
+    rules = (
+        *(it for it in domain.rules if it.has_action),
+        *map(as_rule, config.proxies.get(domain.host, ())),
+    )
+    return any(takes_all(it, Rule()) for it in rules)
 
 
 def _label(change: Change) -> str:

@@ -18,7 +18,6 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix
 from dws.tenancy.records import AccessKey, Domain, Proxy, Rule, page_of
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
-from dws.tenancy.records.proxies import HIDDEN
 from dws.tenancy.upstreams import parse_target
 from dws.tenancy.validation import checked_host
 
@@ -39,15 +38,6 @@ class Scope:
                 raise self._refusal(f"declare {entry.section.key}", "move them to an admin's file")
             with blaming(*entry.place):
                 hosts = list(map(checked_host, (entry.name, *entry.values.get("aliases", ()))))
-            rules = entry.values.get("rules", ())
-            if any(
-                it != HIDDEN
-                for rule in rules
-                for it in (*rule.secret_headers.values(), rule.error_page or HIDDEN)
-            ):
-                raise self._refusal(
-                    "set an error page or a secret header", "an admin can use `dws proxy set`"
-                )
             for host in hosts:
                 owner = self._config.domains_by_name.get(host)
                 if not self.is_own(host):

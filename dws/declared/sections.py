@@ -104,9 +104,9 @@ class Section(ABC, Generic[_R]):
         """Return the secret that a table stands for, or "" if its variable is not set."""
         return world.env.get(values.get(SECRET_ENV, ""), "").strip()
 
-    def variables(self, values: Table) -> list[str]:
-        """Return the names of the variables with a table's secrets."""
-        return [values[SECRET_ENV]] if SECRET_ENV in values else []
+    def variables(self, values: Table) -> dict[str, str]:
+        """Return the name of the variable for each of a table's secrets. A rule remembers its own."""
+        return {SECRET_ENV: values[SECRET_ENV]} if SECRET_ENV in values else {}
 
     def content(self, world: FileWorld, values: Table) -> bytes | None:
         """Return the content of a record's page, or None if that stays."""
@@ -157,9 +157,6 @@ class _Domains(Section[Domain]):
         record = checked_domain(world.config, record, proxies.host_ids(world.status))
         return record if record.target == old.target else replace(record, created_at=world.now)
 
-    def variables(self, values: Table) -> list[str]:
-        return [it for rule in values.get("rules", ()) for it in rule.secret_headers.values() if it != HIDDEN]
-
     def secret(self, world: FileWorld, values: Table) -> str:
         given = ((it.path, _header_values(world, it.secret_headers)) for it in values.get("rules", ()))
         return "\n".join(f"{path} {sorted(headers.items())}" for path, headers in given if headers)
@@ -181,22 +178,29 @@ def _stored_rule(world: FileWorld, index: int, rule: Rule, old: Domain) -> Rule:
         return next((getattr(it, key)[name] for it in alike if name in getattr(it, key)), None)
 
     for key in ("passwords", "request_headers"):
-        values = {name: stored(key, name) if it == HIDDEN else it for name, it in getattr(rule, key).items()}
+        given = {name if key == "passwords" else name.lower(): it for name, it in getattr(rule, key).items()}
+        values = {name: stored(key, name) if it == HIDDEN else it for name, it in given.items()}
         if None in values.values():
             raise BadValue(f"no stored rule has a value for {HIDDEN}; write the value", "rules", index, key)
         rule = replace(rule, **{key: values})
+    secret, sources = {}, {}
     with blaming("rules", index, _HEADERS_ENV):
-        given, names = (
-            _header_values(world, rule.secret_headers),
-            proxies.checked_headers(rule.secret_headers),
-        )
-        secret = {it: stored("secret_headers", it) or given.get(it) or _lacks_value(it) for it in names}
-    sealed = {it: stored("sealed_headers", it) for it in names if secret[it] == HIDDEN}
+        for name, variable in proxies.checked_headers(rule.secret_headers).items():
+            source = stored("secret_sources", name)
+            if variable != HIDDEN and (source not in (None, variable) or not stored("secret_headers", name)):
+                check_is_set(world, variable or "")
+            value = stored("secret_headers", name) or _header_values(world, rule.secret_headers).get(name)
+            secret[name] = value or _lacks_value(name)
+            if source := source if variable == HIDDEN else variable:
+                sources[name] = source
+    sealed = {it: stored("sealed_headers", it) for it in secret if secret[it] == HIDDEN}
     digest = next((it.error_page for it in alike if it.error_page), "") if rule.error_page else ""
     if rule.error_page and (rule.error_page != HIDDEN or not digest):
         with blaming("rules", index, "error_page"):
             digest = error_page_of("", _error_page(world, rule.error_page)).digest
-    return replace(rule, secret_headers=secret, sealed_headers=sealed, error_page=digest)
+    return replace(
+        rule, secret_headers=secret, secret_sources=sources, sealed_headers=sealed, error_page=digest
+    )
 
 
 def _has_hidden_values(rule: Rule) -> bool:
@@ -207,6 +211,13 @@ def _header_values(world: FileWorld, variables: Mapping[str, str]) -> dict[str, 
     """Return the values of those headers whose variables are set."""
     values = ((name, world.env.get(it, "").strip()) for name, it in variables.items())
     return proxies.checked_headers({name: it for name, it in values if it})
+
+
+def check_is_set(world: FileWorld, variable: str) -> None:
+    if not world.env.get(variable, "").strip():
+        raise BadValue(
+            f"the variable {variable[:100]} is new here, but is not set; set it, or correct its name"
+        )
 
 
 def _lacks_value(header: str) -> NoReturn:
@@ -260,8 +271,8 @@ class _Proxies(Section[Proxy]):
         given = {name: it for name, it in values.get("request_headers", {}).items() if it != HIDDEN}
         return proxies.checked_headers(given) | _header_values(world, values.get(_HEADERS_ENV, {}))
 
-    def variables(self, values: Table) -> list[str]:
-        return list(values.get(_HEADERS_ENV, {}).values())
+    def variables(self, values: Table) -> dict[str, str]:
+        return {name.lower(): it for name, it in values.get(_HEADERS_ENV, {}).items()}
 
     def secret(self, world: FileWorld, values: Table) -> str:
         return "\n".join(f"{name}: {it}" for name, it in sorted(self._request_values(world, values).items()))

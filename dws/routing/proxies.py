@@ -24,7 +24,7 @@ _HEADER_KEYS: Final = (
     "response_headers",
     "remove_response_headers",
 )
-_OF_PROXY: Final = ("proxy", "upstreams", "sealed_headers", *PROXY_KEYS, *_HEADER_KEYS)
+_OF_PROXY: Final = ("proxy", "upstreams", "sealed_headers", "secret_sources", *PROXY_KEYS, *_HEADER_KEYS)
 
 
 def as_rule(proxy: Proxy) -> Rule:
@@ -151,6 +151,7 @@ def with_proxy(rule: Rule, proxy: Proxy) -> Rule:
         request_headers=plain,
         secret_headers={name: it for name, it in request.items() if name not in plain},
         sealed_headers=proxy.sealed_headers,
+        secret_sources={name: it for name, it in rule.secret_sources.items() if name in request},
         remove_request_headers=tuple(name for name in proxy.request_headers if name not in request),
         response_headers={name: it for name, it in proxy.response_headers.items() if it is not None},
         remove_response_headers=tuple(name for name, it in proxy.response_headers.items() if it is None),

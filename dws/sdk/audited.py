@@ -20,7 +20,7 @@ from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry, with_records
-from dws.tenancy.records import Domain, Setting, extra_of, page_of, setting_of
+from dws.tenancy.records import Domain, Proxy, Setting, extra_of, page_of, setting_of
 from dws.tenancy.records.domains import DOMAIN_KIND, RulePart, split_domain
 from dws.tenancy.records.marks import Mark, mark_in, with_mark
 from dws.tenancy.records.registry import check_readable, removal_time
@@ -150,6 +150,14 @@ def _extra_for(write: RecordWrite, stored: Record | None) -> Mapping[str, str]:
     if (mark := write.mark) is None:
         mark = _mark_of(stored)
         # A command may have replaced the secret. That of a revoked key must stay recognizable.
-        if stored and mark.secret and setting_of(stored) != write.record and not removal_time(write.record):
+        is_replaced = stored and mark.secret and _secrets_of(setting_of(stored)) != _secrets_of(write.record)
+        if is_replaced and not removal_time(write.record):
             mark = replace(mark, secret=b"")
     return with_mark(extra, mark)
+
+
+def _secrets_of(record: Setting | None) -> object:
+    """Return the part of a record that holds its secrets. That is all of it, if in doubt."""
+    if isinstance(record, Domain) and not record.rule_parts:
+        return [(it.secret_headers, it.sealed_headers) for it in record.rules]
+    return (record.request_headers, record.sealed_headers) if isinstance(record, Proxy) else record

@@ -7,7 +7,7 @@ import pytest
 import dws
 from dws.config.changing import plan_of
 from tests.cluster.sites.test_proxies import upstream as running_upstream
-from tests.declared.test_applying import File
+from tests.declared.test_applying import HASH, File
 from tests.support.waiting import until
 from tests.web.console.api_client import fetch
 
@@ -36,7 +36,7 @@ def test_rule_has_a_secret_header_and_an_error_page_that_an_export_keeps(file):
         keys = 'request_headers_env = { X-Key = "KEY" }, error_page = "down.html"'
         other = f'{{ path = "/other/*", proxy = ["{url}"] }}'
         text = f'[domains."@.test"]\nrules = [{other}, {{ proxy = ["{url}"], {keys} }}]'
-        with pytest.raises(dws.ConfigError, match="x-key needs a value"):
+        with pytest.raises(dws.ConfigError, match="the variable KEY is new here"):
             file.apply(text)
         assert file.apply(text, env={"KEY": "sesame"}) == ["add domain"]
         assert file.apply(text, env={"KEY": "sesame"}) == file.apply(text) == []
@@ -83,6 +83,38 @@ def test_commands_change_and_remove_the_proxies_of_rules_but_keep_their_guards(f
         actions = [it.action for it in admin.audit_log() if it.target.startswith(file.host)]
         assert actions == ["domain add", "proxy set", "proxy rm"]
         assert file.apply(text) == ["change domain"] and visit(file, "/api/a").json["target"] == "/api/a"
+
+
+def test_key_for_one_domain_sets_its_secret_header_and_error_page(file):
+    file.path.with_name("down.html").write_text("Soon")
+    with running_upstream() as url:
+        key = file.cluster.admin.create_access_key(file.name, domains=[file.host], upstreams=[url])
+        keys = 'request_headers_env = { X-Key = "KEY" }, error_page = "down.html"'
+        path = file.write(f'[domains."@.test"]\nrules = [{{ proxy = ["{url}"], {keys} }}]')
+        env = file.cluster.laptop_environment | {"DWS_TOKEN": key.token, "KEY": "sesame"}
+        file.cluster.command("apply", path, env=env)
+        assert visit(file).json["headers"]["x-key"] == "sesame"
+        file.cluster.admin.set_proxy(file.host, compress=False)
+        assert "secret" not in file.cluster.command("apply", path, env=env).stdout
+    until(lambda: visit(file).body == b"Soon", "the error page is sent")
+
+
+def test_proxy_with_a_password_becomes_a_site_without_a_flag(file):
+    file.cluster.admin.create_bucket(file.name)
+    file.cluster.admin.put({f"/{file.name}/{it}": b"a" for it in ("index.html", "staff/index.html")})
+    rules = 'rules = [{ path = "/api/*", proxy = [":9"] }]'
+    rest = f'{rules}\n[[passwords]]\npath = "@.test/staff"\nuser = "ann"\nhash = "{HASH}"'
+    for site in ("", 'site = "/@"'):
+        file.apply(f'[domains."@.test"]\n{site}\n{rest}')
+        assert file.visit("/staff/") == 401
+
+
+def test_last_upstream_of_a_group_is_removed_only_with_a_new_list(file):
+    admin = file.cluster.admin
+    admin.add_proxy(file.host, ["east=:9", "west=:10"], hash_by="ip")
+    with pytest.raises(dws.Refused, match="the group east would have no upstream"):
+        admin.set_proxy(file.host, remove=[":9"])
+    assert [it.upstream.group for it in admin.set_proxy(file.host, ["west=:10"]).upstreams] == ["west"]
 
 
 def test_proxy_of_a_command_outlasts_a_file_until_a_rule_takes_its_address(file):

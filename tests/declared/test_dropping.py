@@ -17,6 +17,7 @@ STATUS = SimpleNamespace(cluster=b"cluster", front_ends=(), servers=(), balancer
 SECRETS = {"OLD": "sesame-1"}
 BUCKET, DOMAIN = "[buckets.media]\n", '[domains."a.test"]\n'
 KEY = '[keys.app]\nobjects = ["/media/"]\nsecret_env = "OLD"\n'
+ROOT_PROXY = '[proxies."a.test"]\nupstreams = ["10.0.0.7:1"]'
 LOCKED = BUCKET + "object_lock = true\n"
 
 
@@ -51,6 +52,8 @@ def proxy(path, port):
         (DOMAIN, "", "domain a.test"),
         (DOMAIN + 'site = "/a"', DOMAIN, "the target of domain a.test"),
         (DOMAIN + 'site = "/a"', proxy("/*", 1), ""),
+        (proxy("/api/*", 1) + '\nsite = "/a"', proxy("/api/*", 1), "the target of domain a.test"),
+        (DOMAIN + 'site = "/a"\n' + ROOT_PROXY, DOMAIN + ROOT_PROXY, "the target of domain a.test"),
         (DOMAIN + 'aliases = ["b.test"]', DOMAIN, "alias b.test"),
         (DOMAIN + 'aliases = ["b.test"]', DOMAIN + '[domains."b.test"]', ""),
         (proxy("/api/*", 1), DOMAIN, "proxy a.test/api"),
@@ -71,9 +74,17 @@ def test_dropping_needs_prune_only_if_it_ends_a_service_or_a_protection(before, 
 def test_only_the_variable_that_has_provided_a_secret_may_be_unset(text):
     config, _ = applied(ClusterConfig(), text)
     assert applied(config, text, {})[0].pages == config.pages
-    with pytest.raises(ConfigError, match="the variable NEW is new in this table, but is not set"):
+    with pytest.raises(ConfigError, match="the variable NEW is new here, but is not set"):
         applied(config, text.replace("OLD", "NEW"))
     applied(config, text.replace("OLD", "NEW"), {"NEW": "sesame-2"})
+
+
+@pytest.mark.parametrize("table", ['rules = [{{ proxy = ["10.0.0.7:1"], {} }}]', ROOT_PROXY + "\n{}"])
+def test_unset_variables_cannot_change_places(table):
+    text = DOMAIN + table.format('request_headers_env = { A = "ONE", B = "TWO" }')
+    config, _ = applied(ClusterConfig(), text, {"ONE": "1", "TWO": "2"})
+    with pytest.raises(ConfigError, match="is new here"):
+        applied(config, text.replace('A = "ONE", B = "TWO"', 'A = "TWO", B = "ONE"'), {})
 
 
 def test_variable_of_a_record_that_the_last_release_has_declared_may_be_unset():

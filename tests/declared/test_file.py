@@ -45,7 +45,7 @@ def planned(data: bytes, **env):
         (DOMAIN + "rules = [{ respond = 200,\n body = 'a' }]", "a table in braces must end on the same line"),
         (DOMAIN + "site = \u201c/a\u201d", "use plain quotes"),
         (DOMAIN + "site = /a", "put text into quotes"),
-        ('[proxies."a.test/api"]\nupstreams = [":1"]', 'add [domains."a.test"]'),
+        ('[proxies."a.test/api"]\nupstreams = [":1"]', 'needs a table [domains."a.test"]'),
         ('[keys.app]\nread = ["/a"]\nsecret_env = "UNSET"',
          "line 4: keys.app.secret_env: the new access-key needs its secret; set the variable UNSET"),
         ('[keys.app]\nread = ["/a"]\nsecret = "sesame"', "name its variable in `secret_env`"),

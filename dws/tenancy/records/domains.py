@@ -34,7 +34,7 @@ _PAGE_BYTES: Final = 2_560
 
 
 class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
-    """One rule of a domain. Its fields are the keys in docs/reference/rules.md, apart from the last three.
+    """One rule of a domain. Its fields are the keys in docs/reference/rules.md, apart from the last four.
 
     A request gets the first matching action, and all matching guards and headers. A node that does not know
     one of the keys cannot read the domain's record, so it never serves a domain without one of its guards.
@@ -47,6 +47,7 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
         no_password: True to exempt the matching requests from passwords.
         secret_headers: The request headers that only the upstreams of `proxy` get. In a cluster with keys,
             dws stores each value as HIDDEN, and encrypted in `sealed_headers`.
+        secret_sources: The variables from which a file has taken the `secret_headers`.
         error_page: The digest of the proxy's error page, which `set_proxy` stores.
         upstreams: The servers of `proxy` with their hosts, which dws fills in when it stores the rule.
             `login_upstreams` are those of `forward_auth`.
@@ -94,6 +95,7 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
     upstreams: tuple[ProxyUpstream, ...] = ()
     login_upstreams: tuple[ProxyUpstream, ...] = ()
     sealed_headers: dict[str, bytes] = {}
+    secret_sources: dict[str, str] = {}
 
     @property
     def has_action(self) -> bool:
@@ -247,7 +249,8 @@ def rule_view(rule: Rule) -> dict[str, object]:
     shown = replace(
         rule, passwords=dict.fromkeys(rule.passwords, HIDDEN), upstreams=(), login_upstreams=(),
         request_headers=dict.fromkeys(rule.request_headers, HIDDEN),
-        secret_headers=dict.fromkeys(rule.secret_headers, HIDDEN), sealed_headers={},
+        secret_headers=dict.fromkeys(rule.secret_headers, HIDDEN), sealed_headers={}, secret_sources={},
+        error_page=rule.error_page and HIDDEN,
     )  # fmt: skip
     return {"path": rule.path, **msgspec.json.decode(msgspec.json.encode(shown))}
 

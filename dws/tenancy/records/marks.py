@@ -20,7 +20,7 @@ class Mark(Struct, frozen=True, omit_defaults=True):
         file: The `name` in the file.
         keys: Those of the file's keys that have no effect unless a file sets them, such as `lifecycle`.
         secret: A salted hash of the record's secret, by which the next run sees that a variable has changed.
-        variables: The names of the variables that have provided the secret. 0.8.0 did not store them.
+        variables: The variables that have provided the secrets, as KEY=NAME. 0.8.0 did not store them.
     """
 
     file: str = ""

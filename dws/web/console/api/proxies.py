@@ -34,6 +34,7 @@ class _Options(Named):
     tls_name: str | None = None
     error_page: str | None = None
     hash_by: str | None = None
+    allow_public: bool = False
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -42,7 +43,6 @@ class _Options(Named):
 
 class _NewProxy(_Options, kw_only=True):
     upstreams: tuple[str, ...]
-    allow_public: bool = False
 
 
 class _Change(_Options):
