@@ -297,7 +297,7 @@ def app(
 @serve.command(hidden=True, context_settings={"ignore_unknown_options": True})
 @click.argument("words", nargs=-1, type=click.UNPROCESSED)
 def proxy(words: tuple[str, ...]) -> None:
-    """Name the replacement of this former command."""
+    """This command was replaced by `dws proxy add HOST[/PATH] URL`."""
     raise ConfigError(
         "`dws serve proxy` was replaced by `dws proxy add HOST[/PATH] URL`, which needs no process and also"
         " takes --strip-prefix, --hash-by and GROUP=URL. `dws doctor` shows the command for an old proxy"

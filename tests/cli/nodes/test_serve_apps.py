@@ -29,4 +29,5 @@ def test_app_finds_its_host_through_dws_data(tmp_path: Path, monkeypatch: pytest
 @pytest.mark.parametrize("words", ["http://127.0.0.1:3000 --at /shop --strip-prefix", "--help", ""])
 def test_former_proxy_command_names_its_replacement(words: str) -> None:
     result = CliRunner().invoke(program, f"serve proxy {words}".split(), env={"DWS_CONFIG": ""})
-    assert result.exit_code and "`dws proxy add " in f"{result.stderr}{result.exception}"
+    assert bool(result.exit_code) == (words != "--help")
+    assert "`dws proxy add " in f"{result.output}{result.exception}"

@@ -3,9 +3,14 @@
 from types import SimpleNamespace
 
 import pytest
+from msgspec import Struct
 
 from dws.host.agent import agent
 from dws.host.overview.health import Survival
+
+
+class Seen(Struct):
+    proxies: tuple = ()
 
 
 @pytest.mark.parametrize(
@@ -22,7 +27,7 @@ def test_formation_wait_ends_at_high_availability_or_at_its_deadline(
 ):
     world = SimpleNamespace(now=0, survives=False)
     monkeypatch.setattr(agent, "time", SimpleNamespace(monotonic=lambda: world.now))
-    monkeypatch.setattr(agent, "observe", lambda store, saved: None)
+    monkeypatch.setattr(agent, "observe", lambda store, saved: Seen())
     monkeypatch.setattr(agent, "survival", lambda seen: Survival("One copy.", world.survives))
     wait = agent.Formation(None, is_awaited=is_awaited)
     for now, survives in checks:
