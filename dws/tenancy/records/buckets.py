@@ -218,6 +218,8 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         creator: BY_ADMIN or BY_KEY. It is empty for a plain folder, and in the records of version 0.2.0.
         lineage: None unless a bucket of this name has been retired or succeeded by another.
         closed_at: Only for `/`: the Unix time at which it became private although it had files, or 0.
+        public_despite_guards: The key prefixes that stay public on purpose, although a domain guards them.
+            Those of `/` start with the top-level folder.
     """
 
     name: str
@@ -241,6 +243,7 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     listable_prefixes: tuple[str, ...] = ()
     public_patterns: tuple[str, ...] = ()
     closed_at: float = 0.0
+    public_despite_guards: tuple[str, ...] = ()
 
     @property
     def identity(self) -> Identity:

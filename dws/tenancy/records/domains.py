@@ -27,6 +27,8 @@ _GUARD_MARKS: Final = f"{CONFIG_PREFIX}domain-guards/"
 #: Where a domain's certificates can come from. OFF stands for plain HTTP.
 ACME, INTERNAL, OFF = CERTIFICATE_SOURCES = ("acme", "internal", "off")
 AUTO: Final = "auto"
+#: A fixed response with one of these statuses keeps visitors from what is behind it, as a block does.
+REFUSALS: Final = (401, 403, 404, 410, 451)
 ALIASES_MAX: Final = 32
 RULES_MAX_BYTES: Final = 64 * KIB
 #: What one page holds. The rest of its metadata is needed for Base64 or for quoting, and for other entries.
@@ -45,6 +47,7 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
         status: The status of a `redirect` or a `block`, or 0 for 301 and 403.
         passwords: The hash of each user's password.
         no_password: True to exempt the matching requests from passwords.
+        public: True if this path is open on purpose, although a guard covers it at another address.
         secret_headers: The request headers that only the upstreams of `proxy` get. In a cluster with keys,
             dws stores each value as HIDDEN, and encrypted in `sealed_headers`.
         secret_sources: The variables from which a file has taken the `secret_headers`.
@@ -91,6 +94,7 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
     rate_limit: str = ""
     passwords: dict[str, str] = {}
     no_password: bool = False
+    public: bool = False
 
     upstreams: tuple[ProxyUpstream, ...] = ()
     login_upstreams: tuple[ProxyUpstream, ...] = ()
@@ -114,6 +118,11 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
     def restricts(self) -> bool:
         """True if the rule decides who may see something. A rate limit does not."""
         return any((self.block, self.allow, self.deny, self.forward_auth, self.passwords))
+
+    @property
+    def refuses(self) -> bool:
+        """True for a fixed refusal, which guards what is behind it although it is an action."""
+        return self.respond in REFUSALS
 
     @property
     def all_methods(self) -> frozenset[str]:
