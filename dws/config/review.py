@@ -15,18 +15,18 @@ from msgspec.structs import replace
 from dws.access.password_settings import setting_for
 from dws.access.policy import FrontEnd, Principal, has_ended
 from dws.access.visibility import public_prefixes, visibility
+from dws.config.bucket_review import check_access_block, expiry_hazards
 from dws.config.change import DOMAINS_RANK, KEEP, REMOVE, Change, World
 from dws.config.consistency import check_nodes_serve
 from dws.config.entries import entries_for, entry
 from dws.errors import BadRequest, ConfigError, ErrorReason, Refused
-from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Hazard, exposure
+from dws.hazards import ALLOW_LOSSES, Hazard, exposure
 from dws.primitives.printable import shell_word
-from dws.protocol.names import FILES, ROSTER_PAGE
+from dws.protocol.names import ROSTER_PAGE
 from dws.routing.review import first_password_hazards, rule_hazards
 from dws.sdk import password_review, publication
 from dws.sdk.audited import author_of
 from dws.sdk.calls import ClientCalls
-from dws.sdk.paging import pages_of
 from dws.tenancy import passwords, validation
 from dws.tenancy.app_groups import is_closed
 from dws.tenancy.audit import AuditEntry
@@ -34,7 +34,6 @@ from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
 from dws.tenancy.proxies import covers_proxy, host_ids
 from dws.tenancy.records import (
-    ENABLED,
     KEYS,
     ROOT,
     AccessKey,
@@ -86,6 +85,7 @@ class Review:
         hazards, self._needed = list[Hazard](), []
         if change.has_effect:
             with change.blamed():
+                check_access_block(self._world.status, self._config, change)
                 new, hazards = await self._completed(change)
             change = change._replace(new=new)
         changes = [change, *self._needed]
@@ -145,7 +145,7 @@ class Review:
             self._reopen_apps(change)
         hazards = await publication.bucket_hazards(client, config, new, opens=change.opens_bucket)
         settings = {it: config.buckets[it] for it in (name, ROOT) if it in config.buckets}
-        hazards += await self._expiry_hazards(settings, new)
+        hazards += await expiry_hazards(client, settings, new)
         is_shorter = history_of(settings | {name: new}, name).keep_s < history_of(settings, name).keep_s
         # The history of `/` applies to other folders too.
         if is_shorter and not change.is_reviewed:
@@ -162,24 +162,6 @@ class Review:
                 if config.stored(page).version == config.stored(change.page).version:
                     opened = AppGroups(app.prefix, removed_at=self._world.now)
                     self._need([opened], entry("bucket allow-app", app.prefix))
-
-    async def _expiry_hazards(self, before: Mapping[str, Bucket], bucket: Bucket) -> list[Hazard]:
-        """Return a hazard if a new rule would delete old files that no history keeps."""
-        old, new = (history_of(it, bucket.name) for it in (before, {**before, bucket.name: bucket}))
-        old_rules, new_rules = (
-            [r for r in it.lifecycle if r.expire_s and not r.has_filter] for it in (old, new)
-        )
-        for rule in () if new.keep_s or new.versioning == ENABLED else new_rules:
-            # A script that repeats its rule must not fail on the files that have just become due.
-            if any(rule.prefix.startswith(it.prefix) and it.expire_s <= rule.expire_s for it in old_rules):
-                continue
-            async for listing in pages_of(self._client, f"/{bucket.name}/{rule.prefix}", FILES):
-                if due := [
-                    it.name for it in listing.records if it.modified <= self._world.now - rule.expire_s
-                ]:
-                    text = "the bucket has no history, so the rule would delete old files for good, such as"
-                    return [Hazard(ErrorReason.LOSS, text, due[:NAMED_MAX], "add --history 7d", ALLOW_LOSSES)]
-        return []
 
     # -- domains and proxies -------------------------------------------------------------------------
 

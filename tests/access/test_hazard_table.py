@@ -24,6 +24,7 @@ from dws.protocol.names import format_version
 from dws.sdk.inputs.file_scan import scan_tree
 from tests.cluster.actions import write_tree
 from tests.support.launcher.launch import Cluster, launch
+from tests.support.waiting import until
 from tests.web.console.api_client import Api, deploy_body, fetch
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -500,13 +501,13 @@ def test_exemption_from_a_password_needs_consent(shared_cluster):
     assert statuses() == [200, 401, 401, 200, 401]
 
 
-def expire_command(scene, days, accepted):
-    words = ("bucket", "set", scene.name, "--prefix", "www/", "--expire", f"{days}d")
+def expire_command(scene, age_s, accepted):
+    words = ("bucket", "set", scene.name, "--prefix", "www/", "--expire", f"{age_s}s")
     return "loss" * ("pass --allow-losses" in scene.command(*words, accepted=accepted))
 
 
-def expire(scene, days, accepted):
-    rules = [dws.LifecycleRule(prefix="www/", expire_s=days * 86_400)]
+def expire(scene, age_s, accepted):
+    rules = [dws.LifecycleRule(prefix="www/", expire_s=age_s)]
     return reason_of(lambda: scene.cluster.admin.set_bucket(scene.name, lifecycle=rules, **accepted))
 
 
@@ -515,10 +516,13 @@ def test_new_expiry_of_old_files_needs_a_history_or_consent(shared_cluster, tmp_
     admin, name = shared_cluster.admin, (scene := Scene(shared_cluster, tmp_path)).name
     admin.set_bucket(name, history_s=0)
     admin.put({f"/{name}/www/a": b"a"}, modified={f"/{name}/www/a": time.time() - 10 * 86_400})
-    assert front_end(scene, 30, {}) == ""
-    assert front_end(scene, 5, PUBLIC) == "loss"
-    assert admin.history_policy(scene.prefix).lifecycle[0].expire_s == 30 * 86_400
-    assert front_end(scene, 5, LOSSES) == front_end(scene, 5, {}) == front_end(scene, 6, {}) == ""
+    assert front_end(scene, 86_400, {}) == ""  # a file's age counts from its upload, whatever its date
+    admin.put({f"/{name}/www/b": b"b"})
+    due_at = time.time() + 3
+    until(lambda: time.time() > due_at, "the upload to grow old")
+    assert front_end(scene, 2, PUBLIC) == "loss"
+    assert admin.history_policy(scene.prefix).lifecycle[0].expire_s == 86_400
+    assert front_end(scene, 2, LOSSES) == front_end(scene, 2, {}) == front_end(scene, 3, {}) == ""
     admin.set_bucket(name, history_s=3600)
     assert front_end(scene, 1, {}) == ""
 

@@ -28,6 +28,11 @@ SUSPENDED: Final = "suspended"
 #: Who created a bucket: an administrator, or an S3 client whose access key is not an admin key.
 BY_ADMIN: Final = "admin"
 BY_KEY: Final = "key"
+#: The settings of an S3 public access block, by their names at Amazon.
+BLOCK_ACLS: Final = "BlockPublicAcls"
+IGNORE_ACLS: Final = "IgnorePublicAcls"
+BLOCK_POLICY: Final = "BlockPublicPolicy"
+RESTRICT: Final = "RestrictPublicBuckets"
 #: A client computes the end of a retention by its own clock, which S3 lets differ by this much.
 _CLOCK_SKEW_S: Final = 900
 #: The size limit of a bucket's record. The rest of the page's metadata stays free, so that an administrator
@@ -214,12 +219,15 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         public_patterns: Further keys that anyone may read, such as `logo.png` and `*/pictures/*`. `*` is any
             text, including slashes.
         listable_prefixes: The key prefixes that anyone may list over S3. "" is the whole bucket.
-        policy: The S3 bucket policy that set `public` or these prefixes, as JSON. It is only displayed.
+        policy: The S3 bucket policy that set `public` or these prefixes, as JSON. Readers ignore it.
         creator: BY_ADMIN or BY_KEY. It is empty for a plain folder, and in the records of version 0.2.0.
         lineage: None unless a bucket of this name has been retired or succeeded by another.
         closed_at: Only for `/`: the Unix time at which it became private although it had files, or 0.
         public_despite_guards: The key prefixes that stay public on purpose, although a domain guards them.
             Those of `/` start with the top-level folder.
+        access_block: The settings of its public access block that are on, or None if it has no block. The
+            other fields already reflect them, so readers need not look here.
+        has_suspended_acl: True if the ACL `public-read` would apply without the block.
     """
 
     name: str
@@ -244,6 +252,8 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     public_patterns: tuple[str, ...] = ()
     closed_at: float = 0.0
     public_despite_guards: tuple[str, ...] = ()
+    access_block: tuple[str, ...] | None = None
+    has_suspended_acl: bool = False
 
     @property
     def identity(self) -> Identity:
@@ -297,14 +307,17 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         return self.public_prefixes + self.listable_prefixes + self.public_patterns
 
     def with_visibility(self, public: bool | None) -> "Bucket":
-        """Return these settings with one visibility for the whole bucket, which replaces any policy."""
+        """Return these settings with one visibility for the whole bucket, in place of any policy or ACL."""
         return replace(
-            self, public=public, public_prefixes=(), public_patterns=(), listable_prefixes=(), policy=""
-        )
+            self, public=public, public_prefixes=(), public_patterns=(), listable_prefixes=(), policy="",
+            has_suspended_acl=False,
+        )  # fmt: skip
 
     def without_s3_settings(self) -> "Bucket":
         """Return these settings without those that end when the bucket is removed."""
-        return replace(self, versioning="", object_lock=None, lifecycle=(), cors=(), tags=())
+        return replace(
+            self, versioning="", object_lock=None, lifecycle=(), cors=(), tags=(), access_block=None
+        )
 
     def retired(self) -> "Bucket":
         """Return a removed bucket with all its grants ended."""
@@ -397,6 +410,7 @@ def _view(bucket: Bucket) -> dict[str, object]:
         "public_prefixes": list(bucket.public_prefixes),
         "public_patterns": list(bucket.public_patterns),
         "listable_prefixes": list(bucket.listable_prefixes),
+        "access_block": None if bucket.access_block is None else list(bucket.access_block),
         "tags": dict(bucket.tags),
         "versioning": bucket.versioning or None,
         "object_lock": bucket.object_lock and _lock_view(bucket.object_lock),
@@ -418,6 +432,7 @@ def _reversals(bucket: Bucket, changes: str) -> list[Words]:
     flags = {
         "--private": is_open and any(it in changes for it in ("public", "listable", "bucket rm")),
         "--public": not is_open and "private" in changes,
+        "--clear-access-block": bucket.access_block is not None and "access block" in changes,
         "--quota SIZE": "quota" in changes,
         "--history PERIOD": "history" in changes,
         "--versioning enabled": bucket.versioning == SUSPENDED and "versioning" in changes,

@@ -226,8 +226,7 @@ def expire_after_90_days(step: Step) -> None:
         LifecycleRule(expire_at=DAY_S, tags=(("state", "deleted"),)),
         LifecycleRule(expire_at=DAY_S, larger_than_bytes=QUOTA_BYTES),
     ]
-    # The review of a new rule goes by the files' modification times, which `store` has set back by a year.
-    step.cluster.admin.set_bucket(step.bucket.name, lifecycle=rules, allow_losses=True)
+    step.cluster.admin.set_bucket(step.bucket.name, lifecycle=rules)
 
 
 @operation(4, bucket_exists, accepts_uploads)
