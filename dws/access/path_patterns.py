@@ -88,6 +88,18 @@ class Pattern:
         new._chunks, new.folder = tuple(map(str.lower, self._chunks)), self.folder.lower()
         return new
 
+    def with_contents(self) -> list["Pattern"]:
+        """Return this pattern, and one for everything below its paths unless it matches that already."""
+        if self._chunks and not (self._after or self._chunks[-1]):
+            return [self]
+        chunks = list(self._chunks or [""])
+        for segment in self._after:
+            chunks[-1] += f"/{segment.start}"
+            chunks += [segment.end] if segment.name else []
+        below = copy(self)
+        below._after, below._chunks = (), (*chunks[:-1], chunks[-1] + "/" * bool(self._chunks), "")
+        return [self, below]
+
     def literals(self) -> list[tuple[_Place, str]]:
         """Return pieces of text that every matching path has, each with its place."""
         segments = [*enumerate(self._before), *enumerate(self._after, -len(self._after))]

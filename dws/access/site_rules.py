@@ -32,6 +32,7 @@ from dws.primitives.pasted import UNREADABLE, decode_text, not_text
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.names import RESERVED_PREFIX, is_reserved_name
 from dws.protocol.urls import normalize_path
+from dws.tenancy.records.domains import REFUSALS
 
 FILE_MAX_BYTES: Final = MIB
 #: The maximum number of redirect rules, and of paths in `_headers`. Cloudflare has the same limit.
@@ -424,7 +425,11 @@ def _parse_redirects(data: bytes, errors: _Errors) -> list[RedirectRule]:
     for where, line in _lines("_redirects", data, errors, lines_left=RULES_MAX):
         try:
             if not UNREADABLE.search(rule := line.partition(" #")[0]):
-                rules.append(_parse_redirect(line)._replace(where=where))
+                parsed = _parse_redirect(line)._replace(where=where)
+                # Like any guard, a forced refusal covers everything below its path.
+                is_guard = parsed.forced and parsed.status in REFUSALS and parsed.sample != "/"
+                sources = parsed.source.with_contents() if is_guard else [parsed.source]
+                rules += (parsed._replace(source=it) for it in sources)
             elif (status := _DENIAL.search(rule)) and ":splat" not in rule:
                 errors.append(f"{where}: the rule may protect files, so all that it may mean are blocked")
                 rules.append(_denial(rule.strip(_BLANKS), is_forced="!" in status[0])._replace(where=where))

@@ -2,7 +2,8 @@
 
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Final
+from ipaddress import collapse_addresses, ip_network
+from typing import Final, Self
 
 from msgspec import Struct
 
@@ -22,12 +23,14 @@ from dws.tenancy.records.proxies import domain_scope
 class Token(Struct, frozen=True, gc=False):
     """Require a token that may look up the first name, which is the URL's, and may read the other names.
 
-    `listed` is the folder whose entries the response shows, or "".
+    `listed` is the folder whose entries the response shows, or "". `withheld` is a file that needs the token
+    although its folder is public, or "".
     """
 
     names: tuple[str, ...]
     listed: str = ""
     source: str = ""
+    withheld: str = ""
 
 
 class Block(Struct, frozen=True, gc=False):
@@ -56,7 +59,7 @@ def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
     guards: list[Guard] = [Block(rule.status or 403, "", source)] if rule.block else []
     if rule.allow or rule.deny:
         allowed, denied = (_networks(it) if it else None for it in (rule.allow, rule.deny))
-        guards.append(AddressList(allowed, denied, source))
+        guards.append(AddressList(allowed, denied, source, bool(rule.allow) and not _is_everyone(rule.allow)))
     if text := rule.rate_limit:
         guards.append(RateLimit(parse_rate(text), text, f"{text} {source}", source))
     if rule.passwords:
@@ -67,6 +70,20 @@ def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
         url, target = rule.forward_auth, parse_login(rule.forward_auth)[1]
         guards.append(Login(url, compiled.login.key, target, rule.copy_headers, rule.sign_in, source))
     return tuple(guards)
+
+
+def _is_everyone(entries: Iterable[str]) -> bool:
+    """Return True if some networks contain all addresses of IPv4 or of IPv6."""
+    networks = [ip_network(it, strict=False) for it in entries]
+    families = (collapse_addresses(it for it in networks if it.version == version) for version in (4, 6))  # type: ignore[type-var]
+    return any(not it.prefixlen for family in families for it in family)
+
+
+def protects(guard: Guard) -> bool:
+    """Return True if a guard keeps strangers out. Keys, `deny` and the passwords of previews do not."""
+    if type(guard) is Password and type(guard.protection) is PasswordSetting:
+        return not any(it.previews for it in guard.protection.users.values())
+    return guard.protects if type(guard) is AddressList else type(guard) in (Password, Block, Login)
 
 
 @lru_cache(256)
@@ -105,6 +122,10 @@ class Guards:
         self.passwords: list[Password] = []
         """The passwords of commands and files, including those that a rule replaces."""
         self.blocks: list[Block] = []
+        self.site_refusal = ""
+        """The line of a site's `_redirects` file that refuses the request, or ""."""
+        self.withheld = ("", "")
+        """The first file that the address withholds, and the reason."""
         self.listed = ""
         self.private = ""
         """The first name that needs a token, or ""."""
@@ -119,14 +140,34 @@ class Guards:
         self._names: list[str] = []
         self.reveal(url)
 
+    @classmethod
+    def of_file(cls, table: RouteTable, name: str, auth: AuthFiles) -> Self:
+        """Return the guards that every visitor of a file meets."""
+        guards = cls(table, name, table.rules.unmet_by_anyone(), is_plain=True)
+        guards.cover(name, auth)
+        return guards
+
+    @property
+    def refusal(self) -> CompiledRule | None:
+        """The first fixed refusal of the domain that covers any of `paths`."""
+        return min((it for it in self.rules if it.rule.refuses), key=lambda it: it.index, default=None)
+
+    def protections(self, *, only_rules: bool = False) -> tuple[str, ...]:
+        """Return the sources of the guards that keep strangers out, including fixed refusals."""
+        sources = [it.source for it in (self.of_rules() if only_rules else self.all()) if protects(it)]
+        refusals = self.refusal.source if self.refusal else "", self.site_refusal
+        return *sources, *filter(None, refusals)
+
     def all(self) -> tuple[Guard, ...]:
         """Return the guards in the order in which they are checked."""
         passwords = dict.fromkeys(it for it in self.passwords if not self._is_replaced(it))
-        if not self.private:
-            return _in_order(*self.of_rules(), *passwords, *self.blocks)
-        reason = visibility(self._table.config, self.private, self._table.host).description
-        token = Token(tuple(self._names), self.listed, f"{self.private}: {reason}")
-        return _in_order(*self.of_rules(), token, *passwords, *self.blocks)
+        (name, reason), tokens = self.withheld, []
+        if self.private:
+            reason = visibility(self._table.config, self.private, self._table.host).description
+            tokens = [Token(tuple(self._names), self.listed, f"{self.private}: {reason}")]
+        elif name and not self._table.host:
+            tokens = [Token((name,), source=f"{name}: {reason}", withheld=name)]
+        return _in_order(*self.of_rules(), *tokens, *passwords, *self.blocks)
 
     def of_rules(self) -> tuple[Guard, ...]:
         """Return the guards of the domain's rules."""

@@ -11,6 +11,9 @@ The first of these that applies is the action:
     6. the backend at the root, as in step 2
     7. a listing, or a 404 page
 
+A fixed refusal of the domain takes the place of that action if it covers any name that a step has revealed.
+A file that the address withholds counts as missing on a domain, and as private at a gateway's own address.
+
 Every name that a step reveals adds its guards, so a rewrite needs the passwords of both paths. A backend may
 read a path differently than dws does, so its guards match every reading of the path, in any letter case.
 
@@ -19,7 +22,7 @@ the answer. It never sees credentials, so its result holds for every client.
 """
 
 import dataclasses
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 from urllib.parse import quote, unquote
@@ -60,8 +63,10 @@ from dws.routing.actions import (
 from dws.routing.guards import Block, Guard, Guards, Token
 from dws.routing.rules import CompiledRule
 from dws.routing.table import Backend, RouteTable
+from dws.routing.withholding import may_withhold, other_roots, withholding
 from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.records import ROOT, Proxy
+from dws.tenancy.records.domains import REFUSALS
 
 #: Stands for `%2F` while a rule fills in its target. Unicode reserves this character for such internal use.
 _SLASH: Final = "\ufdd0"
@@ -102,6 +107,8 @@ class Match(Struct, frozen=True, gc=False):
         header_rules: The domain's rules that change the headers of the request or of the response.
         vary: The request headers with other values of which a request may get something else.
         own_passwords: The passwords that a browser may send for dws, and that a proxy must not get.
+        protections: The sources of the guards that keep strangers out, including fixed refusals.
+        withheld: Why the address withholds a file that the request would get, or "".
     """
 
     guards: tuple[Guard, ...]
@@ -110,6 +117,8 @@ class Match(Struct, frozen=True, gc=False):
     header_rules: tuple[CompiledRule, ...] = ()
     vary: Sequence[str] = ()
     own_passwords: Sequence[Protection] = ()
+    protections: tuple[str, ...] = ()
+    withheld: str = ""
 
 
 class Find(Struct, frozen=True, gc=False):
@@ -133,6 +142,7 @@ class Files(Struct, frozen=True, gc=False):
     Attributes:
         site: The prefix of the innermost site whose `rules` apply, without a trailing slash.
         page: The name that was found, or "". `is_released` is True if `dws deploy` has published it.
+        is_named: True if the owner has published the page on purpose, even if it is hidden.
     """
 
     question: Find
@@ -142,6 +152,7 @@ class Files(Struct, frozen=True, gc=False):
     page: str = ""
     is_released: bool = False
     is_preview: bool = False
+    is_named: bool = False
 
 
 class FindInAnyCase(Struct, frozen=True, gc=False):
@@ -152,11 +163,12 @@ class FindInAnyCase(Struct, frozen=True, gc=False):
 
 
 class FindEntries(Struct, frozen=True, gc=False):
-    """Asks whether a folder has entries that a listing may show."""
+    """Asks whether a folder has entries that a listing may show. See `withholding` for `site_rules`."""
 
     path: str
     folder: str
-    auth: AuthFiles
+    files: Files
+    site_rules: Mapping[str, Rules]
 
 
 _Result = TypeVar("_Result")
@@ -169,6 +181,8 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
     """Classify a request. With `listings`, a folder without an index page gets a directory listing."""
     matcher = _Matcher(table, visit, listings or bool(table.domain and table.domain.listings))
     action = yield from matcher.action()
+    if (refusal := matcher.guards.refusal) and not (type(action) is Respond and action.status >= 400):
+        action = Respond(refusal.rule.respond, refusal.rule.body, refusal.source)
     is_redirecting = table.domain and table.domain.redirect_to
     if visit.is_preflight and type(action) is WrongMethod:
         guards: tuple[Guard, ...] = ()  # a preflight has no credentials, and this response reveals nothing
@@ -183,7 +197,8 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
     own = [it.protection for it in matcher.guards.known_passwords()]
     if visit.is_previewing and (setting := setting_for(table.config, table.root + visit.path, True)):
         own.append(setting)
-    return Match(guards, action, uses_query, header_rules, vary, own)
+    protections, withheld = matcher.guards.protections(), matcher.guards.withheld[1]
+    return Match(guards, action, uses_query, header_rules, vary, own, protections, withheld)
 
 
 def is_left_to_files(
@@ -199,6 +214,8 @@ def is_left_to_files(
     if table.preview or table.root_backend or (table.backends and table.backend_at(path)):
         return False
     if (not table.is_public and Guards(table, name).private) or passwords_for(table.config, name, auth):
+        return False
+    if page_exists and may_withhold(table, name):
         return False
     if rules is NO_RULES or page_exists:
         return not rules.has_forced
@@ -233,6 +250,10 @@ class _Matcher:
         self._visit = visit
         self._listings = listings
         self._origin = table.origin(visit.is_https)
+        is_alias = table.domain and table.host in table.domain.aliases
+        self._main_origin = (
+            self._origin.replace(table.host, table.domain.host) if table.domain and is_alias else ""
+        )
         self._root_backend = table.root_backend
 
     def action(self, *, ignores_case: bool = True) -> Asking[Action]:
@@ -327,6 +348,7 @@ class _Matcher:
         if not page and self._table.preview and (short := (yield from self._without_site_name(files))):
             return short
         rule = self._site_rule(files) or self._withdrawal(files)
+        self._note_refusal(rule if page else None)
         if isinstance(rule, Redirect):
             return rule
         if not page and ignores_case and visit.is_read and not self._root_backend:
@@ -348,7 +370,39 @@ class _Matcher:
         if table.hides_private and files.page and not files.is_released:
             if visibility(table.config, files.page, table.host) is Visibility.PUBLISHED:
                 return replace(files, page="")
+        if not (files.page and may_withhold(table, files.page)):
+            return files
+        name, site_rules = files.page, (yield from self._other_rules(files.page))
+        if reason := withholding(table, name, files.auth, site_rules, is_named=files.is_named):
+            # Only a token can get a 404 page that is withheld, and it is not worth asking for one.
+            if not question.is_optional:
+                self.guards.withheld = name, reason
+            if table.host or question.is_optional:
+                return replace(files, page="")
         return files
+
+    def _other_rules(self, name: str) -> Asking[dict[str, Rules]]:
+        """Return the live rules of the other domains' sites that have a file or folder, by their roots."""
+        found = {}
+        for root in other_roots(self._table, name):
+            found[root] = (yield Find(root, name[len(root) : name.rfind("/") + 1], is_live=True)).rules
+        return found
+
+    def _note_refusal(self, rule: _Rule | None) -> None:
+        """Count a site's rule for an existing file or for a backend as a guard, if the rule refuses it."""
+        if rule and rule.status in REFUSALS:
+            self.guards.site_refusal = rule.source
+
+    def _at_origins(self, rule_at: Callable[..., _Rule | None]) -> _RuleAt:
+        """Bind the request's origin. At an alias, a refusal that names the domain itself applies too."""
+
+        def rule(path: str) -> _Rule | None:
+            if self._main_origin and (named := rule_at(path, origin=self._main_origin)):
+                if named.status in REFUSALS:
+                    return named
+            return rule_at(path, origin=self._origin)
+
+        return rule
 
     def _site_rule(self, files: Files) -> _Rule | None:
         """Return the first rule that applies to the URL of a site."""
@@ -356,9 +410,7 @@ class _Matcher:
         self.uses_query |= rules.matches_queries and (rules.has_forced or not (exists and visit.is_read))
 
         def rule_if(exists: bool) -> _Rule | None:
-            return self._rule(
-                lambda it: rules.target(it, visit.query, page_exists=exists, origin=self._origin)
-            )
+            return self._rule(self._at_origins(partial(rules.target, query=visit.query, page_exists=exists)))
 
         if visit.is_read:
             return rule_if(exists)
@@ -375,7 +427,7 @@ class _Matcher:
             return None
         if rules.forced_target(visit.path, visit.query, self._origin):
             return None  # an earlier rule has made an exception for this URL
-        rule_at = partial(rules.target, query=visit.query, page_exists=True, origin=self._origin)
+        rule_at = self._at_origins(partial(rules.target, query=visit.query, page_exists=True))
         paths = url_paths_of(files.page.removeprefix(self._table.root))
         found = (self._rule_for(it, rule_at) for it in sorted(paths))
         return next((it for it in found if it and it.status >= 400), None)
@@ -402,9 +454,8 @@ class _Matcher:
 
     def _backend_rules(self, files: Files, prefix: str, query: str = "") -> _RuleAt:
         """Return the rules that apply to the paths of the backend at `prefix`."""
-        return partial(
-            files.rules.app_target, query=query or self._visit.query, prefix=prefix, origin=self._origin
-        )
+        query = query or self._visit.query
+        return self._at_origins(partial(files.rules.app_target, query=query, prefix=prefix))
 
     def _rewrite(self, files: Files, rule: Rewrite, own: Sequence[str] = ()) -> Asking[Action | None]:
         """Return the file or backend that a rewrite leads to, if any. `own` are the URL's own names."""
@@ -458,7 +509,7 @@ class _Matcher:
             folder = f"{root}{path.removesuffix('/')}/"
             # A policy such as `*.html` opens the missing index page, but not the names in its folder.
             self.guards.cover(folder, files.auth, files.is_preview)
-            if (yield FindEntries(path, folder, files.auth)):
+            if (yield FindEntries(path, folder, files, (yield from self._other_rules(folder)))):
                 self.guards.listed = folder
                 return Listing(folder) if path.endswith("/") else Canonical(f"{path}/")
         if path.endswith("/") and path != "/" and not page_name_error(name := f"{root}{path[:-1]}.html"):
@@ -478,6 +529,7 @@ class _Matcher:
         visit, prefix = self._visit, self._table.path_of(backend)
         files = yield from self._guard_path(prefix, visit.path)
         rule = None if files.rules is NO_RULES else self._rule(self._backend_rules(files, prefix))
+        self._note_refusal(rule)
         if rule and (action := (yield from self._instead_of_backend(files, rule))):
             if visit.is_read or type(action) is not File or action.status != 200:
                 return action

@@ -1,8 +1,10 @@
 """Compiles the rules of a domain and their guards, and finds those that match a request.
 
-Actions and headers match the path as it is. Guards also match it in any letter case and as a lenient server
-reads it. A request's method and headers are reduced to a number, the set of conditions that it does not meet.
-That number is part of the key of a cached route, so a route serves only requests that match the same rules.
+Actions, headers and exemptions match the path as it is. Guards and fixed refusals also cover everything below
+their path, in any letter case and as a lenient server reads it.
+
+A request's method and headers are reduced to a number, the set of conditions that it does not meet. That
+number is part of the key of a cached route, so a route serves only requests that match the same rules.
 """
 
 import re
@@ -15,7 +17,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from dws.access.basic_auth import unicode_forms
+from dws.access.basic_auth import unicode_forms, url_paths_of
 from dws.access.path_patterns import Pattern, RuleIndex, matches_wildcards
 from dws.access.site_rules import RedirectRule, forced_redirect, lenient_path
 from dws.access.visitors import UNKNOWN_ADDRESS, Address, Networks, Rate
@@ -28,14 +30,22 @@ from dws.tenancy.upstreams import Upstream, parse_target, parse_upstream
 _URL: Final = re.compile(r"[!-~]+")
 #: What follows the host in the name of the proxy that reaches a login service.
 LOGIN: Final = "#login"
+#: A maintenance page hides the other rules and the files only for a while.
+MAINTENANCE_STATUS: Final = 503
+#: The condition of a maintenance page. Every request meets it, but reviews ask what lies behind the page.
+PAUSED: Final = 1
 
 
 class AddressList(Struct, frozen=True, gc=False, eq=False):
-    """Admit only the addresses that are `allowed`, if there is such a list, and are not `denied`."""
+    """Admit only the addresses that are `allowed`, if there is such a list, and are not `denied`.
+
+    It `protects` only with a list that leaves out some addresses.
+    """
 
     allowed: Networks | None
     denied: Networks | None
     source: str
+    protects: bool = False
 
 
 @lru_cache(1_024)
@@ -105,6 +115,11 @@ class CompiledRule(Struct, frozen=True, eq=False):
     def source(self) -> str:
         return rule_source(self.host, self.index, self.rule)
 
+    @property
+    def is_answer(self) -> bool:
+        """True for an action that takes the place of files and of later rules, and is no refusal or pause."""
+        return self.rule.has_action and not self.rule.refuses and self.rule.respond != MAINTENANCE_STATUS
+
     def follows(self, other: "CompiledRule") -> bool:
         return self.host == other.host and self.index > other.index
 
@@ -118,7 +133,8 @@ class RuleSet:
         for domain in domains:
             for index, rule in enumerate(domain.rules):
                 wanted = rule.all_methods, tuple(rule.match_headers.items())
-                condition = conditions.setdefault(wanted, 1 << len(conditions)) if any(wanted) else 0
+                condition = conditions.setdefault(wanted, 2 << len(conditions)) if any(wanted) else 0
+                condition |= PAUSED * (rule.respond == MAINTENANCE_STATUS and not rule.has_guard)
                 self.all.append(_compiled(domain.host, index, rule, condition))
         self.conditions = list(conditions.items())
         self.has_proxies = any(it.proxy for it in self.all)
@@ -127,8 +143,13 @@ class RuleSet:
         self.copied_headers = frozenset(name for it in self.all for name in it.rule.copy_headers)
         self._exact = RuleIndex((_pattern_of(it), it) for it in self.all)
         self.has_password_rules = any(it.rule.passwords or it.rule.no_password for it in self.all)
-        with_guards = (it for it in self.all if it.rule.has_guard)
-        self._guards = RuleIndex((_pattern_of(it).lowered(), it) for it in with_guards)
+        self._passwords = _covering(it for it in self.all if it.rule.passwords)
+        self._marks = _covering(it for it in self.all if it.rule.public)
+        self._guards = _covering(
+            (it for it in self.all if it.rule.has_guard or it.rule.refuses), lowered=True
+        )
+        answers = (it for it in self.all if it.is_answer) if self._guards else ()
+        self._lowered_answers = RuleIndex((_pattern_of(it).lowered(), it) for it in answers)
 
     def unmet(self, method: str, host: str, values_of: HeaderValues) -> int:
         """Return the bits of the conditions that a request does not meet. `host` has no port."""
@@ -142,6 +163,22 @@ class RuleSet:
             if (methods and method.upper() not in methods) or not all(has(*it) for it in headers)
         )  # fmt: skip
 
+    def unmet_by_anyone(self, method: str = "GET") -> int:
+        """Return `unmet` for a visitor who avoids every rule that names a header, after any maintenance."""
+        conditions = self.conditions
+        return PAUSED + sum(bit for (methods, headers), bit in conditions if headers or method not in methods)
+
+    def is_answered(self, path: str) -> bool:
+        """Return True if every visitor gets a rule's answer at a path, and never a file."""
+        actions = (it for it, _ in self.matching(path, self.unmet_by_anyone()) if it.rule.has_action)
+        return next((it.is_answer for it in actions), False)
+
+    def marks(self, path: str) -> Iterator[Rule]:
+        """Yield the marks that cover a file or a request at one of its URL paths."""
+        paths = url_paths_of(path) if self._marks else set()
+        found = (it for each in paths for it, _ in self._marks.matching(each))
+        return (it.rule for it in found if not _excepts(it, paths, is_lenient=False))
+
     def matching(self, path: str, unmet: int) -> Iterator[tuple[CompiledRule, dict[str, str]]]:
         """Yield the rules that match a request, in order, with the values of their placeholders."""
         for found, captures in self._exact.matching(path) if self.all else ():
@@ -149,7 +186,7 @@ class RuleSet:
                 yield found, captures
 
     def guarding(self, paths: Collection[str], unmet: int) -> set[CompiledRule]:
-        """Return the rules with guards that match a URL, or a file that is served at these `paths`."""
+        """Return the guards and fixed refusals that cover a URL, or a file that has these URL `paths`."""
         found: set[CompiledRule] = set()
         if not self._guards:
             return found
@@ -159,13 +196,25 @@ class RuleSet:
             if not is_lenient or forms != exact:
                 matched = {it for form in forms for it, _ in self._guards.matching(form.lower())}
             for rule in matched:
-                if not (rule.condition & unmet or (rule.exceptions and _excepts(rule, forms, is_lenient))):
+                if rule.condition & unmet or (rule.exceptions and _excepts(rule, forms, is_lenient)):
+                    continue
+                if rule.rule.has_guard or not self._is_overtaken(rule, forms, unmet, is_lenient):
                     found.add(rule)
         return found
+
+    def _is_overtaken(self, rule: CompiledRule, paths: Collection[str], unmet: int, is_lenient: bool) -> bool:
+        """Return True if an earlier rule answers one of some paths, as an exception to a refusal."""
+        index = self._lowered_answers if is_lenient else self._exact
+        earlier = (
+            it for path in paths for it, _ in index.matching(path) if it.is_answer and rule.follows(it)
+        )
+        return any(not (it.condition & unmet or _excepts(it, paths, is_lenient)) for it in earlier)
 
     def password_rule(self, paths: Collection[str], unmet: int, may_exempt: bool) -> CompiledRule | None:
         """Return the first rule that sets or lifts a password, unless a lenient reading escapes that rule."""
         found = {it for path in paths for it, _ in self.matching(path, unmet)}
+        above = (it for path in paths for it, _ in self._passwords.matching(path) if not it.condition & unmet)
+        found.update(it for it in above if not _excepts(it, paths, is_lenient=False))
         for each in sorted(found, key=lambda it: (it.host, it.index)):
             if each.rule.passwords:
                 return each if each in self.guarding([*map(lenient_path, paths)], unmet) else None
@@ -180,6 +229,17 @@ class RuleSet:
         found = {it for path in paths for it in self.guarding([path], 0)}
         found.update(it for path in paths for it, _ in self.matching(path, 0))
         return sorted({name for it in found for name in it.rule.match_headers} - {"host"})
+
+
+def _covering(rules: Iterable[CompiledRule], *, lowered: bool = False) -> RuleIndex[CompiledRule]:
+    """Return an index in which each rule matches its path and everything below it."""
+    entries: list[tuple[Pattern, CompiledRule]] = []
+    for each in rules:
+        # Otherwise no rule could refuse only the home page.
+        is_home_page = each.rule.path == "/" and each.rule.refuses and not each.rule.has_guard
+        patterns = [_pattern_of(each)] if is_home_page else _pattern_of(each).with_contents()
+        entries += ((it.lowered() if lowered else it, each) for it in patterns)
+    return RuleIndex(entries)
 
 
 NO_DOMAIN_RULES: Final = RuleSet()

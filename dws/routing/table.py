@@ -8,8 +8,8 @@ between releases. The matcher asks for those that apply.
 import re
 from bisect import bisect_left
 from collections.abc import Iterable
-from functools import lru_cache
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
@@ -17,7 +17,7 @@ from dws.access.password_settings import Settings
 from dws.protocol.urls import is_content, is_reserved
 from dws.routing.proxies import preceded_rule
 from dws.routing.rules import NO_DOMAIN_RULES, RuleSet, rule_source
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.previews import PreviewHost, parse_preview_host
 from dws.tenancy.records import Domain, Proxy
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
@@ -29,6 +29,8 @@ _READS: Final = ("GET", "HEAD")
 _OF_UPLOADS: Final = ("PUT", "DELETE", "OPTIONS")
 #: A path that all servers read alike: it has no escapes, no parameters, and no empty or dot segments.
 _PLAIN_PATH: Final = re.compile(r"(?:/[\w~-][\w.~-]*)*/?", re.ASCII)
+
+_rule_sets: Final[WeakKeyDictionary[ClusterConfig, dict[tuple[str, ...], RuleSet]]] = WeakKeyDictionary()
 
 
 class Backend(Struct, frozen=True, gc=False):
@@ -69,6 +71,8 @@ class RouteTable(Struct, frozen=True, eq=False):
         is_bare: True if the domain is an IP address or a name without a dot.
         hides_private: True if the root is reserved for an app that has not been seen running, or that a proxy
             has replaced. Its data may be in the folder, so the domain serves no private stored file.
+        has_neighbors: False only if no other domain serves any of its files.
+        neighbors: The tables of other domains that requests have needed so far, by host name.
     """
 
     config: ClusterConfig
@@ -85,6 +89,8 @@ class RouteTable(Struct, frozen=True, eq=False):
     is_uniform: bool
     is_bare: bool
     hides_private: bool
+    has_neighbors: bool
+    neighbors: dict[str, "RouteTable"] = {}
 
     def origin(self, is_https: bool) -> str:
         """Return the scheme and the domain that a rule can be limited to, or "" if there is no domain."""
@@ -160,10 +166,12 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
         and all(prefix == f"{root}/" for prefix, _ in scopes)
         and all(it.rule.path == "/*" and not (it.exceptions or it.rule.has_action) for it in rules.all)
     )
+    nearby = (it for top in {top_folder(root), ""} for it in config.domains_by_folder.get(top, ()))
+    has_neighbors = has_folder and (any(it is not domain for it in nearby) if root else bool(config.domains))
     return RouteTable(
         config, host if domain else "", domain, preview, root, has_folder, _is_public(config, domain, root),
         backends, root_backend, lowered, rules, is_uniform, domain is not None and not is_dns_name(host),
-        hides_private,
+        hides_private, has_neighbors,
     )  # fmt: skip
 
 
@@ -177,11 +185,6 @@ def _is_public(config: ClusterConfig, domain: Domain | None, root: str) -> bool:
 
 def _rule_set(config: ClusterConfig, hosts: tuple[str, ...]) -> RuleSet:
     """Return the rules of some domains. All host names of a wildcard share one compilation."""
-    if hosts not in (compiled := _rule_sets(config)):
+    if hosts not in (compiled := _rule_sets.setdefault(config, {})):
         compiled[hosts] = RuleSet(config.domains[it] for it in hosts)
     return compiled[hosts]
-
-
-@lru_cache(1)
-def _rule_sets(config: ClusterConfig) -> dict[tuple[str, ...], RuleSet]:
-    return {}

@@ -75,6 +75,8 @@ class GuardChecks:
                 if wait_s := self._rates.take(guard.name, address.subscriber, guard.rate, monotonic()):
                     reason, retry = f"{guard.source} allows {guard.text}", ("retry-after", str(ceil(wait_s)))
                     raise HttpError(429, "too many requests; retry later", (retry,), reason=reason)
+            elif type(guard) is Token and guard.withheld:
+                self._permission.check_withheld(request, guard.withheld)
             elif type(guard) is Token:
                 self._permission.check_read(request, guard.names, host, guard.listed)
             elif type(guard) is Password:

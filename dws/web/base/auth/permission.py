@@ -142,6 +142,12 @@ class Permission:
             if listed and (denial := decide_index(sender, listed, config, host)):
                 raise refusal_for(denial, False, [listed], config.private)
 
+    def check_withheld(self, request: Exchange, name: str) -> None:
+        """Require a grant to read a file that is withheld from visitors, although its folder is public."""
+        if not self.has_keys:
+            raise HttpError(403, "this file is withheld from visitors; see `dws why`")
+        self.check_granted(request, name)
+
     def check_granted(self, request: Exchange, route: str) -> None:
         """With keys, require a grant to read a route below /_dws/, even if that route is not private."""
         if self.has_keys:

@@ -26,6 +26,7 @@ from dws.protocol.urls import STATE, candidates, is_rules_file
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import ClusterConfig, is_in_site
 from dws.web.base.content.release_affinity import (
+    NEW_VISITOR,
     Visitor,
     choice_expiry,
     cookie_for,
@@ -150,6 +151,12 @@ class SiteView:
         live = copy(self)
         live.leave_replaced_releases()
         return await live.rules(await live.locate([self._name]))
+
+    async def live_rules_of(self, root: str) -> Rules:
+        """Return the live rules that the requested page has at an address with another root."""
+        other = SiteView(self._batcher, self._files, self._config, NEW_VISITOR, root, self._name)
+        other.lookups = self.lookups
+        return await other.live_rules()
 
     async def with_capitals(self, name: str) -> str | None:
         """Return a file of the chosen release whose name differs from `name` only in letter case."""

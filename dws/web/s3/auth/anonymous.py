@@ -1,6 +1,6 @@
 """Withholds from anonymous S3 readers the pages of a public bucket that the HTTP gateway withholds too.
 
-These are the `_headers` and `_redirects` files, the pages that have a password, and the data of apps.
+These are the rule files, hidden files, the pages that have a guard at any address, and the data of apps.
 Listings leave out their names too.
 """
 
@@ -11,6 +11,7 @@ from sys import getsizeof
 from typing import Final, NamedTuple
 
 from dws.access.basic_auth import auth_rule_for
+from dws.access.hidden_files import is_named
 from dws.access.password_settings import setting_for
 from dws.access.policy import Action, decide
 from dws.client.lookup import Lookup
@@ -20,6 +21,8 @@ from dws.protocol.limits import KIB, LOCATE_MAX_NAMES
 from dws.protocol.messages import Record
 from dws.protocol.names import folders_above, name_error, reservation_name
 from dws.protocol.urls import is_rules_file
+from dws.routing.table import compile_table
+from dws.routing.withholding import other_roots, withholding
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.content.release_affinity import NEW_VISITOR
 from dws.web.base.link import ClusterLink
@@ -99,7 +102,10 @@ async def _find_withheld(
     markers = tuple(each for each in (*above, *map(reservation_name, names)) if not name_error(each))
     reserved = await link.lookups.locate(markers[0], markers[1:])
     is_in_app = any(map(reserved.version, above))
-    reasons = {}
+    reasons, table = {}, compile_table(config, "", ())
+    # S3 applies no rule of a site, so the rules at the gateway's own address count like those of a domain.
+    site_rules = {"": await view.rules(found)}
+    site_rules |= {it: await view.live_rules_of(it) for it in other_roots(table, requested)}
     for name in names:
         if is_rules_file(name):
             reasons[name] = "it is a site's netlify.toml, _headers or _redirects file"
@@ -109,4 +115,7 @@ async def _find_withheld(
             reasons[name] = "a _headers file gives it a password"
         elif is_in_app or reserved.version(reservation_name(name)):
             reasons[name] = "it is below the prefix of an app"
+        elif page := view.lookups[0].pages.get(name):
+            if reason := withholding(table, name, {}, site_rules, is_named=is_named(page.record)):
+                reasons[name] = reason
     return reasons, [*view.lookups, reserved]

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles
-from dws.access.password_settings import passwords_for
+from dws.access.hidden_files import is_named
 from dws.access.site_rules import NO_RULES, Redirect, Rules
 from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage, Lookup
@@ -44,6 +44,7 @@ from dws.routing.actions import (
 from dws.routing.guards import Guard, Guards, restricts
 from dws.routing.matcher import has_same_rules, is_left_to_files, match, rules_at
 from dws.routing.table import RouteTable, compile_table
+from dws.routing.withholding import other_roots, withholding
 from dws.tenancy.history import folder_of, history_of
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS
@@ -163,7 +164,9 @@ class Resolver:
             if found.header_rules or found.vary:
                 rules, is_fixed = (it.rule for it in found.header_rules), type(found.action) is Respond
                 route.headers = DomainHeaders(rules, found.vary, route.is_private, is_fixed)
-            route.target = await self._target(table, key, found.action, reader, route)
+            route.target = target = await self._target(table, key, found.action, reader, route)
+            if found.withheld and route.is_missing and isinstance(target, Reply | PageTarget):
+                route.target = replace(target, reason=f"the file is withheld, because {found.withheld}")
         assign_site(table, key.path, route)
         return route
 
@@ -241,7 +244,19 @@ class Resolver:
         view, guards = self._view(name), Guards(self.table_for(""), url or name)
         found = await view.locate([name])
         guards.cover(name, found.auth, view.shows_preview(name))
-        return found.pages.get(name), guards
+        if page := found.pages.get(name):
+            await self._withhold(guards, view, name, page, found.auth)
+        return page, guards
+
+    async def _withhold(
+        self, guards: Guards, view: SiteView, name: str, page: LocatedPage, auth: AuthFiles
+    ) -> None:
+        """Make a page need a token if a gateway's own address withholds it."""
+        table = self.table_for("")
+        site_rules = {it: await view.live_rules_of(it) for it in other_roots(table, name)}
+        is_published = page.name != name or is_named(page.record)
+        if reason := withholding(table, name, auth, site_rules, is_named=is_published):
+            guards.withheld = name, reason
 
     async def reserved(self, path: str) -> tuple[Guard, ...]:
         """Return the guards of a path below /_dws/, and of any page that it names."""
@@ -257,7 +272,8 @@ class Resolver:
         if not (kind_of(name).is_listed and visibility(self._link.watch.config, name).is_open):
             return True
         auth = self._link.site_files.last_seen_passwords(name)
-        return bool(passwords_for(self._link.watch.config, name, auth))
+        guards = Guards.of_file(table := self.table_for(""), name, auth)
+        return bool(guards.passwords or withholding(table, name, auth, {}))
 
     def _view(self, name: str) -> SiteView:
         link = self._link
@@ -358,10 +374,14 @@ class Resolver:
                 raise
             found, view.expires_at = Found({}, self._link.site_files.last_seen_passwords(name)), UNCACHEABLE
         guards.cover(name, found.auth)
-        route = Route(not_found, guards.all(), view.lookups, view.expires_at)
-        route.is_private = bool(guards.passwords) or not visibility(table.config, name).is_open
         if page is None or not self._link.bodies.is_held(page):
             page = found.pages.get(name)
+        if page is not None:
+            await self._withhold(guards, view, name, page, found.auth)
+        route = Route(not_found, guards.all(), view.lookups, view.expires_at)
+        route.is_private = (
+            bool(guards.passwords or guards.withheld[0]) or not visibility(table.config, name).is_open
+        )
         is_wanted = page and (self._cluster, page.version) == (wanted.cluster, wanted.version)
         if page is not None and is_wanted and not view.is_deployed:
             self._remember_if_public(route, page)

@@ -5,6 +5,7 @@ from time import time
 from typing import Final, NamedTuple, TypeVar
 
 from dws.access.basic_auth import url_paths_of
+from dws.access.hidden_files import is_hidden, is_named
 from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
 from dws.access.visibility import visibility
@@ -14,6 +15,7 @@ from dws.protocol.urls import name_of, uncompressed
 from dws.routing.matcher import Asking, Files, Find, FindEntries, FindInAnyCase
 from dws.routing.rules import CompiledRule
 from dws.routing.table import RouteTable
+from dws.routing.withholding import site_refusal, withholding
 from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import Folder, hide_protected, list_folder
@@ -140,9 +142,11 @@ class SiteReader:
         for name in filter(found.pages.__contains__, question.names):
             page = found.pages[name]
             if page.holders or not question.is_optional:
+                is_released = page.name != name
                 files = Files(
-                    question, site, rules, found.auth, name, page.name != name, view.shows_preview(name)
-                )
+                    question, site, rules, found.auth, name, is_released, view.shows_preview(name),
+                    is_released or (is_hidden(name) and is_named(page.record)),
+                )  # fmt: skip
                 self.sources[name] = Source(view, found, files)
                 return files
             self.expires_at = UNCACHEABLE
@@ -157,28 +161,35 @@ class SiteReader:
         return None
 
     async def _list(self, question: FindEntries) -> bool:
-        view, config, folder = self.view(question.path), self._table.config, question.folder
+        table, view, folder, files = self._table, self.view(question.path), question.folder, question.files
+        config = table.config
         self.expires_at = UNCACHEABLE
         self.entries = entries = await view.folder(folder) or await list_folder(
             self._link.lookups.ask, folder
         )
 
-        def is_open(name: str) -> bool:
-            return visibility(config, name, self._table.host).is_open
-
-        if is_open(folder):
-            entries.files = [it for it in entries.files if is_open(it.name)]
-            entries.folders = [it for it in entries.folders if is_open(f"{folder}{it}/")]
-
         def restrictions(name: str) -> set[CompiledRule]:
-            paths = url_paths_of(name.removeprefix(self._table.root))
-            return {it for it in self._table.rules.guarding(paths, self._key.unmet) if it.rule.restricts}
+            paths = url_paths_of(name.removeprefix(table.root)) if table.rules.all else ()
+            found = table.rules.guarding(paths, self._key.unmet)
+            return {it for it in found if it.rule.restricts or it.rule.refuses}
 
-        if self._table.rules.all:
-            passed = restrictions(folder)
-            entries.files = [it for it in entries.files if restrictions(it.name) <= passed]
-            entries.folders = [it for it in entries.folders if restrictions(f"{folder}{it}/") <= passed]
+        passed, is_public = restrictions(folder), visibility(config, folder, table.host).is_open
+
+        def is_shown(name: str, *, is_named: bool) -> bool:
+            if not restrictions(name) <= passed or site_refusal(files.rules, table.root, name):
+                return False
+            # Whoever may list a private folder has a key, from which nothing is withheld.
+            return not is_public or (
+                visibility(config, name, table.host).is_open
+                and not withholding(table, name, files.auth, question.site_rules, is_named=is_named)
+            )
+
+        is_released = view.is_deployed
+        entries.files = [
+            it for it in entries.files if is_shown(it.name, is_named=is_released or is_named(it))
+        ]
+        entries.folders = [it for it in entries.folders if is_shown(f"{folder}{it}/", is_named=is_released)]
         hide_protected(
-            entries, folder, lambda it: passwords_for(config, it, question.auth, view.shows_preview(it))
+            entries, folder, lambda it: passwords_for(config, it, files.auth, view.shows_preview(it))
         )
         return bool(entries.files or entries.folders)
