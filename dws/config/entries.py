@@ -81,6 +81,8 @@ def _domain_details(old: Domain, new: Domain) -> list[str]:
     parts += (
         it for it in ("aliases", "listings", "rules", "certificate") if getattr(new, it) != getattr(old, it)
     )
+    before, marks = ([it.path for it in each.rules if it.public] for each in (old, new))
+    parts += [f"paths open despite guards: {' '.join(marks) or 'none'}"] if marks != before else []
     return [", ".join(parts)] if parts or new.target == old.target else []
 
 
@@ -93,6 +95,8 @@ def _bucket_details(old: Bucket | None, new: Bucket) -> list[str]:
             parts.append("public" if new.public else "private")
         else:
             policies.append(str(access))
+    if new.public_despite_guards != old.public_despite_guards:
+        parts.append(f"prefixes open despite guards: {len(new.public_despite_guards)}")
     if new.quota_bytes != old.quota_bytes:
         parts.append(f"quota {new.quota_bytes:,} bytes" if new.quota_bytes else "no quota")
     if new.is_site != old.is_site:

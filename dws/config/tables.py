@@ -20,8 +20,9 @@ from msgspec.structs import FieldInfo, fields
 
 from dws.errors import BadName, BadRequest, ConfigError, ErrorReason, NotAllowed, Refused
 from dws.primitives.units import is_off, parse_duration, parse_history, parse_period, parse_size, size_warning
+from dws.routing.near_misses import EMPTY, NEVER_EMPTY
 from dws.routing.validation import RuleError
-from dws.tenancy.records import FOREVER
+from dws.tenancy.records import FOREVER, Rule
 
 Table = dict[str, Any]
 #: The keys and list positions that lead to a value.
@@ -56,6 +57,10 @@ _UNITS: Final = {
     "bytes": {"TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "B": 1},
     "s": {"d": 86_400, "h": 3_600, "min": 60, "s": 1},
 }
+#: The keys of a bucket that list key prefixes. A file writes the empty prefix as WHOLE_BUCKET, so that an
+#: unset variable in a template cannot open everything.
+PREFIX_KEYS: Final = ("public_prefixes", "listable_prefixes", "public_despite_guards")
+WHOLE_BUCKET: Final = "*"
 #: The keys under which people would write a secret.
 _REFUSED: Final = dict.fromkeys(
     ("secret", "password", "url"), "a secret must stay out of the file; name its variable in `secret_env`"
@@ -162,7 +167,12 @@ def seconds_in(text: str, field: str) -> int:
 
 def _item(item_type: type[Struct], index: int, table: object) -> Struct:
     with blaming(index):
-        values = values_of(item_type, table, {})
+        extras = {"match_headers": dict[str, str | bool]} if item_type is Rule else {}
+        values = values_of(item_type, table, extras)
+        # A lifecycle rule without a prefix applies to the whole bucket.
+        never_empty = NEVER_EMPTY if item_type is Rule else ("prefix",)
+        for key in (it for it in never_empty if it in values and not values[it]):
+            raise BadValue(EMPTY, key)
         for key in (key for key, it in keys_of(item_type).items() if it.required and it.name not in values):
             raise BadValue(f"the key `{key}` is missing")
         return item_type(**values)
@@ -176,6 +186,8 @@ def table_of(record: Struct) -> Table:
 
 def shown(field: str, value: Any) -> Any:
     """Return a field's value as the file has it."""
+    if field in PREFIX_KEYS:
+        return [it or WHOLE_BUCKET for it in value]
     if isinstance(value, tuple):
         return [table_of(it) if isinstance(it, Struct) else shown("", it) for it in value]
     if field.endswith("_at"):

@@ -25,6 +25,7 @@ from dws.tenancy.records import (
 from dws.tenancy.records.access_keys import Right
 from dws.tenancy.records.alerts import Receiver
 from dws.tenancy.records.backups import BackupSchedule
+from dws.tenancy.records.domains import shown_conditions
 from dws.tenancy.records.proxies import HIDDEN
 from dws.tenancy.records.registry import removal_time
 
@@ -53,8 +54,9 @@ def table_for(record: Any) -> Table:
     table = table_of(record)
     match record:
         case Domain():
-            for rule in table.get("rules", ()):
-                _hide_secrets(rule)
+            for rule, keys in zip(record.rules, table.get("rules", ()), strict=True):
+                _hide_secrets(keys)
+                keys |= {"match_headers": shown_conditions(rule)} if rule.match_headers else {}
             return table | ({"previews": True} if record.is_for_previews else {})
         case Proxy():
             return _proxy_keys(record) | table

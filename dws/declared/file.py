@@ -11,11 +11,12 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
-from dws.config.tables import BadValue, Place, Table, blaming, toml_key, toml_value, values_of
+from dws.config.tables import BadValue, Place, Table, blaming, converted, toml_key, toml_value, values_of
 from dws.declared.sections import SECRET_ENV, SECTIONS, Section
 from dws.errors import ConfigError
 from dws.primitives.pasted import checked_text
 from dws.protocol.limits import CONFIG_MAX_PAGES
+from dws.tenancy.validation import NO_VARIABLES, VARIABLE
 
 FILE_MAX_BYTES: Final = 4 << 20
 #: Finding a line parses the file some dozen times, so the errors in a larger file name only the key.
@@ -125,8 +126,12 @@ def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
         with blaming(*place):
             if section.is_named and isinstance(table, dict) and (rest := _rest_of_name(table)):
                 raise BadValue(f'a name with dots needs quotes; write [{key}."{place[1]}{rest}"]')
-            if key == "domains" and "$" in str(place[-1]):
-                raise BadValue("the file does not expand variables; write the name itself")
+            if found := VARIABLE.search(str(place[-1])):
+                raise BadValue(f"{found[0]!r} {NO_VARIABLES}")
+            for name, value in converted(table, dict).items():
+                # Rules have their own checks, and the error does not quote a value, which may be a secret.
+                if not re.fullmatch("rules|hash|.*_env", name) and VARIABLE.search(str(value)):
+                    raise BadValue(f"a variable {NO_VARIABLES}", name)
             values = values_of(section.record_type, table, section.extras)
             if not all(re.fullmatch(r"[A-Za-z_]\w{0,99}", it) for it in section.variables(values).values()):
                 place_of_key = [SECRET_ENV] if SECRET_ENV in values else []

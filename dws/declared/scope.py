@@ -11,6 +11,7 @@ from dws.config.change import Change
 from dws.config.tables import blaming
 from dws.declared.file import File
 from dws.errors import NotAllowed
+from dws.routing.proxies import proxies_of
 from dws.routing.rules import parse_login
 from dws.sdk.calls import ClientCalls
 from dws.sdk.publication import files_published_by
@@ -18,7 +19,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix
 from dws.tenancy.records import AccessKey, Domain, Proxy, Rule, page_of
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
-from dws.tenancy.upstreams import parse_target
+from dws.tenancy.upstreams import UNIX, parse_target
 from dws.tenancy.validation import checked_host
 
 
@@ -60,6 +61,25 @@ class Scope:
                 await self._check_move(client, old, new)
             for rule in (it for it in new.rules if not new.removed_at and (is_moved or it not in old.rules)):
                 self._check_rule(old, new, rule)
+            for path, _, target in () if new.removed_at else self._opened(new) - self._opened(old):
+                raise self._refusal(f"make {new.host}{path} public, because an admin has protected {target}")
+
+    def _opened(self, domain: Domain) -> set[tuple[str, tuple[str, ...], str]]:
+        """Return each mark's path and exceptions, with each target of the domain that an admin guards."""
+        marks = [it for it in domain.rules if it.public]
+        others = self._guarded_by_admin() if marks else []
+        targets = [domain.prefix for it in others if it.prefix and overlap(it.prefix, domain.prefix)]
+        # One server has many names, so only the ports are compared.
+        ports = {_port_of(url) for it in others for url in self._upstreams_of(it)}
+        targets += (it for it in self._upstreams_of(domain) if _port_of(it) in ports)
+        return {(it.path, it.except_paths, target) for it in marks for target in targets if target}
+
+    def _guarded_by_admin(self) -> list[Domain]:
+        others = (it for it in self._config.domains.values() if not self.is_own(it.host))
+        return [it for it in others if any(rule.restricts or rule.refuses for rule in it.rules)]
+
+    def _upstreams_of(self, domain: Domain) -> list[str]:
+        return [it.url for proxy in proxies_of(self._config, domain) for it in proxy.upstreams]
 
     async def _check_move(self, client: ClientCalls, old: Domain, new: Domain) -> None:
         config = self._config
@@ -75,8 +95,7 @@ class Scope:
         may_publish = self._may(Action.CHANGE_VISIBILITY, prefix)
         if not (may_publish or self._may(Action.DEPLOY, prefix)):
             raise self._refusal(f"serve {prefix}", f"an admin can give it --deploy {prefix}")
-        others = (it for it in config.domains.values() if it.prefix and not self.is_own(it.host))
-        if any(rule.restricts for it in others if overlap(it.prefix, prefix) for rule in it.rules):
+        if any(it.prefix and overlap(it.prefix, prefix) for it in self._guarded_by_admin()):
             raise self._refusal(f"serve {prefix}, which an admin has protected")
         if not may_publish:
             # A deploy grant reads only releases, and an application may keep its data in the same folder.
@@ -111,6 +130,11 @@ class Scope:
 
     def _refusal(self, deed: str, remedy: str = "ask an admin to apply this change") -> NotAllowed:
         return NotAllowed(f"the access key {self._key.name} may not {deed}; {remedy}")
+
+
+def _port_of(url: str) -> int | str:
+    """Return the port of an upstream, or the URL of a socket."""
+    return url if (upstream := parse_target(url)).scheme == UNIX else upstream.port
 
 
 def _servers_of(rule: Rule) -> Iterator[str]:

@@ -2,7 +2,8 @@
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf
 from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, NoReturn, TypeVar
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 
 from dws.access.public_access import PublicAccess
 from dws.config.change import World, removed
-from dws.config.tables import BadValue, Table, blaming, keys_of, seconds_in
+from dws.config.tables import PREFIX_KEYS, WHOLE_BUCKET, BadValue, Table, blaming, keys_of, seconds_in
 from dws.protocol.names import RECEIVER_PAGES
 from dws.routing.validation import checked_domain
 from dws.settings.moments import parse_daily_time
@@ -39,6 +40,7 @@ from dws.tenancy.records import (
 )
 from dws.tenancy.records.alerts import Receiver
 from dws.tenancy.records.backups import DEFAULT_SCHEDULE, BackupSchedule
+from dws.tenancy.records.domains import shown_conditions
 from dws.tenancy.records.proxies import HIDDEN, error_page_of
 from dws.tenancy.records.registry import removal_time
 
@@ -47,6 +49,7 @@ _Texts = tuple[str, ...]
 #: The key that names the environment variable with a record's secret.
 SECRET_ENV: Final = "secret_env"
 _HEADERS_ENV: Final = "request_headers_env"
+_MATCHER: Final = ("path", "except_paths", "methods")
 
 
 class FileWorld(World):
@@ -152,9 +155,10 @@ class _Domains(Section[Domain]):
             validation.checked_source(record.certificate)
         with blaming("hsts"):
             validation.check_hsts(record.hsts_s or 0)
-        rules = tuple(_stored_rule(world, index, rule, old) for index, rule in enumerate(record.rules))
+        revealed = _revealed(record.rules, old)
+        rules = tuple(_stored_rule(world, index, rule, old) for index, rule in enumerate(revealed))
         record = replace(record, is_for_proxies=not targets, rules=rules, rule_parts=None)
-        record = checked_domain(world.config, record, proxies.host_ids(world.status))
+        record = checked_domain(world.config, record, proxies.host_ids(world.status), is_declared=True)
         return record if record.target == old.target else replace(record, created_at=world.now)
 
     def secret(self, world: FileWorld, values: Table) -> str:
@@ -169,10 +173,43 @@ class _Domains(Section[Domain]):
         return replace(record, rules=tuple(rules))
 
 
+def _revealed(rules: Sequence[Rule], old: Domain) -> Iterator[Rule]:
+    """Yield a file's rules with the stored values of the `match_headers` that an export has hidden.
+
+    Rules that differ only in those values get them in order. If one of them is gone, the file does not tell
+    which, and a guess could keep the token that its author has revoked.
+    """
+    hidden = {index: it for index, it in enumerate(rules) if HIDDEN in it.match_headers.values()}
+    origins: dict[int, int] = {}
+    for keys in (_MATCHER, (*_MATCHER, "proxy", "respond", "body", "redirect")) if hidden else ():
+        stored = _grouped(enumerate(old.rules), keys)
+        for look, indexes in _grouped(hidden.items(), keys).items():
+            if len(indexes) == len(stored[look]) and (len(indexes) == 1 or keys != _MATCHER):
+                origins.update(zip(indexes, stored[look], strict=True))
+    for index in hidden.keys() - origins:
+        problem = f"dws cannot tell which stored value {HIDDEN} stands for; write the value"
+        raise BadValue(problem, "rules", index, "match_headers")
+    for index, rule in enumerate(rules):
+        values = {
+            name: old.rules[origins[index]].match_headers[name.lower()] if it == HIDDEN else it
+            for name, it in rule.match_headers.items()
+        }
+        yield replace(rule, match_headers=values)
+
+
+def _grouped(rules: Iterable[tuple[int, Rule]], keys: _Texts) -> defaultdict[object, list[int]]:
+    """Return the indexes of the rules that an export shows with the same `keys` and `match_headers`."""
+    groups = defaultdict[object, list[int]](list)
+    for index, rule in rules:
+        groups[attrgetter(*keys)(rule), frozenset(shown_conditions(rule).items())].append(index)
+    return groups
+
+
 def _stored_rule(world: FileWorld, index: int, rule: Rule, old: Domain) -> Rule:
     """Return a rule with the stored values that an export has hidden, or that a variable provides."""
-    matcher = attrgetter("path", "except_paths", "methods", "match_headers")
-    alike = [it for it in old.rules if matcher(it) == matcher(rule)] if _has_hidden_values(rule) else []
+    matcher = attrgetter(*_MATCHER, "match_headers")
+    own = replace(rule, match_headers={name.lower(): it or "" for name, it in rule.match_headers.items()})
+    alike = [it for it in old.rules if matcher(it) == matcher(own)] if _has_hidden_values(rule) else []
 
     def stored(key: str, name: str) -> Any:
         return next((getattr(it, key)[name] for it in alike if name in getattr(it, key)), None)
@@ -185,7 +222,7 @@ def _stored_rule(world: FileWorld, index: int, rule: Rule, old: Domain) -> Rule:
         rule = replace(rule, **{key: values})
     secret, sources = {}, {}
     with blaming("rules", index, _HEADERS_ENV):
-        for name, variable in proxies.checked_headers(rule.secret_headers).items():
+        for name, variable in proxies.normalized_headers(rule.secret_headers).items():
             source = stored("secret_sources", name)
             if variable != HIDDEN and (source not in (None, variable) or not stored("secret_headers", name)):
                 check_is_set(world, variable or "")
@@ -210,7 +247,7 @@ def _has_hidden_values(rule: Rule) -> bool:
 def _header_values(world: FileWorld, variables: Mapping[str, str]) -> dict[str, Any]:
     """Return the values of those headers whose variables are set."""
     values = ((name, world.env.get(it, "").strip()) for name, it in variables.items())
-    return proxies.checked_headers({name: it for name, it in values if it})
+    return proxies.normalized_headers({name: it for name, it in values if it})
 
 
 def check_is_set(world: FileWorld, variable: str) -> None:
@@ -309,7 +346,11 @@ class _Buckets(Section[Bucket]):
         for index, rule in enumerate(record.cors):
             with blaming("cors", index):
                 validation.check_cors(rule)
-        for key in ("public_prefixes", "listable_prefixes", "public_patterns"):
+        for key in (*PREFIX_KEYS, "public_patterns"):
+            if not all(map(str.strip, given := getattr(record, key))):
+                raise BadValue(f'a prefix is empty; write it like images/, or "{WHOLE_BUCKET}" for all', key)
+            if key in PREFIX_KEYS:
+                record = replace(record, **{key: tuple("" if it == WHOLE_BUCKET else it for it in given)})
             for prefix in set(getattr(record, key)).difference(getattr(old, key)):
                 if problem := prefix_problem(prefix.replace("*", "x") if "patterns" in key else prefix):
                     raise BadValue(f"{prefix[:80]!r} {problem}; write it like images/", key)
@@ -352,7 +393,9 @@ class _Buckets(Section[Bucket]):
 
     def removed(self, world: FileWorld, record: Bucket) -> Bucket:
         """Return a bucket that keeps its files and history, but is private and expires nothing."""
-        return replace(record.with_visibility(False), lifecycle=(), quota_bytes=0, cors=())
+        return replace(
+            record.with_visibility(False), lifecycle=(), quota_bytes=0, cors=(), public_despite_guards=()
+        )
 
 
 class _Keys(Section[AccessKey]):

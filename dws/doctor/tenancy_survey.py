@@ -14,6 +14,7 @@ from dws.deploy.deploy import ClientLink, take
 from dws.deploy.site import search_sites
 from dws.deploy.store import Look
 from dws.doctor.rules import tenancy as rules
+from dws.doctor.rules.domain_rules import near_miss_findings
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, scripts_blocked, site_incomplete
 from dws.doctor.rules.space import history_finding, is_filled_by_history
@@ -57,6 +58,7 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
     try:
         config = client.internal.config()
         yield from rules.withheld_findings(config)
+        yield from near_miss_findings(config)
         if key is None:
             yield from rules.keyless_findings(config)
         else:

@@ -14,15 +14,16 @@ from dws.access.site_rules import REDIRECTS, SERVER_HEADERS, forced_redirect, pa
 from dws.access.visitors import Networks, parse_rate
 from dws.errors import BadRequest, Refused
 from dws.primitives.units import parse_duration, parse_size
+from dws.routing.near_misses import near_misses
 from dws.routing.rules import parse_login, proxy_of
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import checked_hashes, overlap
 from dws.tenancy.proxies import (
     TIMEOUT_MAX_S,
-    checked_headers,
     checked_health_path,
     checked_proxy,
-    checked_upstreams,
+    normalized_headers,
+    parsed_upstreams,
     pinned,
 )
 from dws.tenancy.records import Domain, ProxyUpstream, Rule
@@ -71,14 +72,19 @@ def blaming(index: int, key: str) -> Iterator[None]:
         raise RuleError(index, key, str(error)) from None
 
 
-def checked_rules(rules: Sequence[Rule]) -> tuple[Rule, ...]:
-    """Return the rules with normalized methods and header names. Raises RuleError."""
+def checked_rules(rules: Sequence[Rule], stored: Sequence[Rule] = ()) -> tuple[Rule, ...]:
+    """Return the rules with normalized methods and header names. Raises RuleError.
+
+    If the rules equal `stored`, they may hide each other, so that an unrelated change is not refused.
+    """
     if len(rules) > RULES_MAX:
         advice = "combine rules with `*` and `:splat`, or move redirects into the site's _redirects"
         raise RuleError(RULES_MAX, "path", f"a domain may have at most {RULES_MAX:,} rules; {advice}")
     checked = tuple(_checked_rule(index, rule) for index, rule in enumerate(rules))
-    _check_reachable(checked, lambda it: it.has_action)
-    _check_reachable(checked, lambda it: bool(it.passwords or it.no_password))
+    if tuple(rules) != stored:
+        _check_reachable(checked, lambda it: it.has_action)
+        without_actions = [replace(it, respond=0, redirect="", proxy=()) for it in checked]
+        _check_reachable(without_actions, lambda it: bool(it.passwords or it.no_password))
     return checked
 
 
@@ -90,6 +96,9 @@ def _checked_rule(index: int, rule: Rule) -> Rule:
         raise RuleError(index, actions[1], f"the rule already has `{actions[0]}`; keep one of the two")
     if rule.passwords and rule.no_password:
         raise RuleError(index, "no_password", "the rule already has `passwords`; keep one of the two")
+    if rule.public and (rule.has_guard or rule.refuses or rule.methods or rule.match_headers):
+        problem = "a public path cannot have a guard, `methods` or `match_headers` in the same rule"
+        raise RuleError(index, "public", f"{problem}; remove `public`, or give it a rule of its own")
     for key in given:
         if key in _NEEDS and not set(_NEEDS[key]).intersection(given):
             raise RuleError(index, key, f"it has no effect alone; add `{'` or `'.join(_NEEDS[key])}`")
@@ -105,7 +114,7 @@ def _checked_rule(index: int, rule: Rule) -> Rule:
         raise RuleError(index, "body", f"a response with the status {rule.respond} has no body; use 200")
     if rule.strip_prefix and not Pattern(rule.path).folder:
         raise RuleError(index, "strip_prefix", f"{rule.path} starts with no folder; write a path like /api/*")
-    if any(takes_all(Rule(path=it), Rule(path=rule.path)) for it in rule.except_paths):
+    if any(takes_all(Rule(path=it), rule) for it in rule.except_paths):
         raise RuleError(index, "except", "the rule can never match; narrow its exceptions")
     if rule.redirect:
         with blaming(index, "redirect"):
@@ -114,13 +123,8 @@ def _checked_rule(index: int, rule: Rule) -> Rule:
 
 
 def _check_path(path: str) -> None:
-    if not path.startswith("/"):
-        raise ValueError(f"{path[:80]!r} must start with a slash, as in /docs/* or /*.php")
     if re.search(r"[?#\\]|//|/\.\.?(/|$)|\s$", path) or not path.isprintable():
-        raise ValueError(
-            f"{path[:80]!r} can never match; write a plain path without a query, `#`, `//` or `..`, and use"
-            " `*` or `:name` in place of a regular expression"
-        )
+        raise ValueError(f"{path[:80]!r} can never match; write a path without a query, `#`, `//` or `..`")
     if len(path.encode()) > _PATH_MAX_BYTES:
         raise ValueError(f"the path is too long (limit: {_PATH_MAX_BYTES} bytes); end it with `*`")
     path_pattern(path)
@@ -143,7 +147,7 @@ def _checked_methods(given: Sequence[str]) -> tuple[str, ...]:
 def _checked_conditions(headers: Mapping[str, str]) -> dict[str, str]:
     for name in (it for it in headers if not re.fullmatch(r"[\w.-]+", it, re.ASCII)):
         raise ValueError(f"no request has a header named {name[:80]!r}; write a name such as User-Agent")
-    lowered = {name.lower(): value.strip() for name, value in headers.items()}
+    lowered = {name.lower(): (value or "").strip() for name, value in headers.items()}
     return {name: value.lower() if name == "host" else value for name, value in lowered.items()}
 
 
@@ -163,7 +167,7 @@ def _check_redirect(rule: Rule) -> None:
 
 
 def _checked_response_headers(headers: Mapping[str, str | None]) -> dict[str, str | None]:
-    checked = checked_headers(headers)
+    checked = normalized_headers(headers)
     for name in checked.keys() & {"content-range", "content-encoding", *SERVER_HEADERS} - _CHANGEABLE:
         raise ValueError(f"the header {name} is controlled by the server; leave it out")
     return checked
@@ -180,7 +184,7 @@ def _check_size(size: str | int) -> None:
 
 
 def _checked_removals(names: Sequence[str]) -> tuple[str, ...]:
-    if "host" in (checked := checked_headers(dict.fromkeys(names))):
+    if "host" in (checked := normalized_headers(dict.fromkeys(names))):
         raise ValueError("every request needs a Host header: you can set it, but not remove it")
     return tuple(checked)
 
@@ -198,7 +202,7 @@ def _check_login(text: str) -> None:
 
 
 def _checked_copies(given: Sequence[str]) -> tuple[str, ...]:
-    names = tuple(checked_headers(dict.fromkeys(given)))
+    names = tuple(normalized_headers(dict.fromkeys(given)))
     for name in filter(_SET_BY_DWS.fullmatch, names):
         raise ValueError(f"dws itself sets the header {name}; leave it out")
     return names
@@ -225,8 +229,8 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
     "health": checked_health_path,
     "timeout": _check_timeout,
     "max_body": _check_size,
-    "request_headers": checked_headers,
-    "secret_headers": checked_headers,
+    "request_headers": normalized_headers,
+    "secret_headers": normalized_headers,
     "remove_request_headers": _checked_removals,
     "response_headers": _checked_response_headers,
     "allow": _check_networks,
@@ -243,10 +247,11 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
 def _check_reachable(rules: Sequence[Rule], is_of_kind: Callable[[Rule], bool]) -> None:
     """Raise RuleError for a rule whose requests all go to an earlier one of its kind, or to any block."""
     lasting = ((index, it) for index, it in enumerate(rules) if it.respond != MAINTENANCE_STATUS)
-    takers = RuleIndex((Pattern(it.path), (index, it)) for index, it in lasting if is_of_kind(it) or it.block)
+    of_kind = ((index, it) for index, it in lasting if is_of_kind(it) or it.block)
+    takers = RuleIndex((Pattern(it.path).lowered(), (index, it)) for index, it in of_kind)
     for index, rule in enumerate(rules):
-        samples = _samples(rule.path)
-        for (other, taker), _ in takers.matching(samples[0]) if is_of_kind(rule) else ():
+        paths = _with_folders(_samples(rule.path)[0].lower()) if is_of_kind(rule) else ()
+        for (other, taker), _ in (found for it in paths for found in takers.matching(it)):
             if (other < index or taker.block) and takes_all(taker, rule):
                 advice = "narrow that rule" if taker.block else "move this rule above it"
                 problem = f"the rule can never match, because rule {other + 1} ({taker.path}) takes"
@@ -254,7 +259,10 @@ def _check_reachable(rules: Sequence[Rule], is_of_kind: Callable[[Rule], bool]) 
 
 
 def takes_all(wide: Rule, narrow: Rule) -> bool:
-    """Return True if one rule matches every request that another rule matches."""
+    """Return True if one rule matches every request that another rule matches.
+
+    For a rule with both an action and a guard, only the requests of the action count.
+    """
     if wide.methods and not (narrow.methods and wide.all_methods >= narrow.all_methods):
         return False
     folder = f"{Pattern(narrow.path).folder}/"
@@ -266,12 +274,31 @@ def takes_all(wide: Rule, narrow: Rule) -> bool:
         if value is None or bool(value) != bool(pattern) or not matches_wildcards(pattern, value):
             return False
     redirect = forced_redirect(wide.path, wide.redirect, 301) if wide.redirect else None
-    for sample in _samples(narrow.path):
-        captures = Pattern(wide.path).match(sample)
+    pattern, samples = Pattern(wide.path), _samples(narrow.path)
+    if _covers_below(wide):
+        if not wide.public:  # only a guard covers every spelling
+            pattern, samples = pattern.lowered(), [it.lower() for it in samples]
+        return all(any(pattern.match(it) is not None for it in _with_folders(each)) for each in samples)
+    if _covers_below(narrow):
+        samples.append(f"{samples[-1].rstrip('/')}/\0/\0")
+    for sample in samples:
+        captures = pattern.match(sample)
         # A redirect leaves out the paths for which it would loop.
         if captures is None or (redirect and not redirect.outcome(sample, "", captures, False, "")):
             return False
     return True
+
+
+def _covers_below(rule: Rule) -> bool:
+    """Return True if a rule also matches all that is below its path."""
+    if rule.has_action:
+        return rule.refuses and rule.path != "/"
+    return not rule.no_password and (rule.has_guard or rule.public)
+
+
+def _with_folders(path: str) -> list[str]:
+    """Return a path and all the folders above it."""
+    return [path, *(path[: it.end()] for it in re.finditer("/", path))]
 
 
 def _samples(path: str) -> list[str]:
@@ -280,10 +307,13 @@ def _samples(path: str) -> list[str]:
     return [unquote(named.replace("*", it)) for it in ("", "\0/\0", "\0")]
 
 
-def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str, str]) -> Domain:
+def checked_domain(
+    config: ClusterConfig, domain: Domain, host_ids: Mapping[str, str], *, is_declared: bool = False
+) -> Domain:
     """Return a domain as it is stored, with its upstreams assigned to hosts. `config` has its earlier record.
 
-    Raises RuleError, BadRequest or Refused.
+    Raises RuleError, BadRequest or Refused. A near miss may stay in a rule that is already stored, unless
+    the domain `is_declared`: a file states all of its rules anew.
     """
     aliases = tuple(dict.fromkeys(it for it in map(checked_host, domain.aliases) if it != domain.host))
     if len(aliases) > ALIASES_MAX:
@@ -295,7 +325,7 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
     if urlsplit(domain.redirect_to).hostname in aliases:
         raise BadRequest(f"{domain.host} cannot redirect to its own alias")
     if domain.host == CONSOLE_DOMAIN and (
-        not domain.is_for_proxies or any(it.has_action or it.has_headers for it in domain.rules)
+        not domain.is_for_proxies or any(it.has_action or it.has_headers or it.public for it in domain.rules)
     ):
         raise BadRequest(f"{CONSOLE_DOMAIN} stands for the console, so it can have only rules with guards")
     if domain.host == CONSOLE_DOMAIN and any(it.passwords for it in domain.rules):
@@ -303,9 +333,13 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
     check_hsts(domain.hsts_s or 0)
     _check_certificate(domain := replace(domain, certificate=checked_source(domain.certificate)))
     old = config.domains.get(domain.host)
+    stored = old.rules if old and not is_declared else ()
+    for index, rule in enumerate(domain.rules[:RULES_MAX]):
+        for key, problem in () if rule in stored else near_misses(config, domain, rule):
+            raise RuleError(index, key, problem)
     rules = tuple(
         _with_hosts(domain.host, index, rule, old.rules if old else (), host_ids)
-        for index, rule in enumerate(checked_rules(domain.rules))
+        for index, rule in enumerate(checked_rules(domain.rules, stored))
     )
     domain = replace(domain, aliases=aliases, rules=rules)
     if domain != old:
@@ -328,7 +362,7 @@ def _with_hosts(host: str, index: int, rule: Rule, earlier: Sequence[Rule], ids:
     earlier = [rule] if rule in earlier else earlier
 
     def assigned(addresses: Sequence[str]) -> tuple[ProxyUpstream, ...]:
-        parsed, alike = checked_upstreams(addresses, host), (it for it in earlier if it.on == rule.on)
+        parsed, alike = parsed_upstreams(addresses, host), (it for it in earlier if it.on == rule.on)
         urls = {it.url for it in parsed}
         known = [up for it in alike for up in it.upstreams + it.login_upstreams if up.url in urls]
         try:

@@ -25,7 +25,7 @@ from dws.tenancy.records import DOCUMENT, DOMAINS, Domain, Proxy, ProxyUpstream,
 from dws.tenancy.records.proxies import domain_scope
 from dws.tenancy.redirects import HOPS_MAX
 from dws.tenancy.upstreams import Upstream, parse_target, why_forbidden
-from dws.tenancy.validation import checked_host, checked_prefixes
+from dws.tenancy.validation import NO_VARIABLES, VARIABLE, checked_host, checked_prefixes
 from patterns.address import is_ipv6
 
 HeaderRules = Mapping[str, str | None]
@@ -143,7 +143,25 @@ def checked_health_path(text: str) -> str:
     return quote(f"/{path.removeprefix('/')}", safe="/?%:@!$&'()*+,;=")
 
 
+def header_problem(name: str, value: str) -> str:
+    """Return why a header's value is probably not what its author meant, or ""."""
+    subject = f"the value of the header {name[:80]}"
+    if not value.strip():
+        return f"{subject} is empty; write the value, or list the header among those to remove"
+    if value.strip().lower() in ("bearer", "basic") and name.lower().endswith("authorization"):
+        return f"{subject} has no token after its first word; write the token"
+    return f"{subject} {NO_VARIABLES}" if VARIABLE.search(value) else ""
+
+
 def checked_headers(rules: HeaderRules) -> dict[str, str | None]:
+    """Return the header rules that somebody has just written, by lower-case name."""
+    for name, value in (checked := normalized_headers(rules)).items():
+        if value is not None and (problem := header_problem(name, value)):
+            raise BadRequest(problem)
+    return checked
+
+
+def normalized_headers(rules: HeaderRules) -> dict[str, str | None]:
     """Return header rules by lower-case name. The errors never quote a value, which may be a secret."""
     checked: dict[str, str | None] = {}
     for given, value in rules.items():
@@ -180,7 +198,22 @@ def check_error_page(content: bytes) -> None:
         raise BadRequest("the error page must be HTML in UTF-8")
 
 
+def port_problem(text: str) -> str:
+    """Return why the address of a server probably lacks its port, or "". A container's name needs none."""
+    pattern = r"(?i)([\w-]+=)?((https?://)?(?!unix:|https?:)[\w.-]+:|localhost|127\.0\.0\.1)(/.*)?"
+    if not re.fullmatch(pattern, text.strip()):
+        return ""
+    return f"{text[:80]!r} has no port; write the application's port, as in localhost:3000 or localhost:80"
+
+
 def checked_upstreams(texts: Sequence[str], host: str) -> list[Upstream]:
+    """Parse the upstreams that somebody has just written for a proxy on the domain `host`."""
+    for problem in filter(None, map(port_problem, _listed(texts))):
+        raise BadRequest(problem)
+    return parsed_upstreams(texts, host)
+
+
+def parsed_upstreams(texts: Sequence[str], host: str) -> list[Upstream]:
     """Parse the upstreams for a proxy on the domain `host`. Gateways check the names that they resolve."""
     try:
         upstreams = [parse_target(text) for text in _listed(texts)]

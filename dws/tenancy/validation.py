@@ -26,6 +26,16 @@ NEW_BUCKET_RULE: Final = (
     " an IP address"
 )
 _NEW_BUCKET: Final = re.compile(r"(?!.*(\.\.|\.-|-\.)|\d+(\.\d+){3}$)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+#: A variable of a shell, Caddy, nginx or a template. A `$` within a word, as in a hash, is not one.
+VARIABLE: Final = re.compile(
+    r"\$\{\{? ?\w[^{}]{0,80}\}|\{\$\w[^{}]{0,80}\}|\{(env|file|http|vars)\.[^{}]{1,80}\}|\{\{[^{}]{1,80}\}\}"
+    r"|(?<![A-Za-z0-9$])\$([A-Z][A-Z0-9_]*|[a-z][a-z_]+)\b"
+)
+#: A URL has no braces, and hardly ever a `$`, so there these are placeholders too.
+URL_PLACEHOLDER: Final = re.compile(r"\$?\{[^{}]{0,80}\}|\$\w{1,80}")
+NO_VARIABLES: Final = (
+    "would be taken literally, because dws does not expand variables; write the value itself"
+)
 _BUCKET_MAX_BYTES: Final = 255
 _KEY_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 #: An id must not contain the separators of an S3 signature or of a bearer token.
@@ -224,6 +234,8 @@ def checked_redirect(text: str, domain: str = "") -> str:
         raise BadRequest(problem)
     if url.query or url.fragment or url.username is not None:
         raise BadRequest(f"{problem}, without a query, fragment or user name")
+    if found := URL_PLACEHOLDER.search(text):
+        raise BadRequest(f"{problem}; leave out {found[0]}, because the path and the query are kept anyway")
     host = bracketed(url.hostname) if ":" in url.hostname else _ascii_host(url.hostname)
     if plain_host(host) == domain:
         raise BadRequest(f"{host} cannot redirect to itself")

@@ -1,8 +1,10 @@
 """The hosts on which a key may reach an upstream. tests/access/test_apply_table.py has the other limits."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
+from msgspec.structs import replace
 
 from dws.config.change import Change
 from dws.declared.scope import Scope
@@ -42,3 +44,15 @@ def test_key_may_use_a_host_that_an_admin_has_chosen_or_the_only_host():
 def test_key_may_not_choose_the_host_of_an_upstream(rule):
     with pytest.raises(NotAllowed, match="may not choose the host"):
         check(rule)
+
+
+@pytest.mark.parametrize(
+    ("site", "upstream", "is_refused"),
+    [("/shop/a/", ":2", True), ("/blog/", ":1", True), ("/blog/", ":2", False)],
+)
+def test_key_may_not_mark_what_an_admin_guards(site, upstream, is_refused):
+    guarded = Domain("b.test", "/shop/", rules=(Rule(allow=("10.0.0.0/8",), proxy=("127.0.0.1:1",)),))
+    config = config_of(guarded, own := Domain("a.test", site, rules=(Rule(proxy=(upstream,)),)))
+    change = Change.to(config, replace(own, rules=(*own.rules, Rule(path="/staff", public=True))))
+    with pytest.raises(NotAllowed, match="an admin has protected") if is_refused else nullcontext():
+        asyncio.run(Scope(KEY, config, HOSTS).check_changes(None, [change]))

@@ -34,6 +34,7 @@ from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.passwords import shown_prefix
 from dws.tenancy.proxies import describe_options
 from dws.tenancy.records import Domain, Proxy, Rule, page_of
+from dws.tenancy.records.domains import shown_conditions
 from dws.tenancy.validation import checked_host, is_dns_name
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_files import SiteFiles
@@ -177,7 +178,8 @@ def _action_rows(table: RouteTable, domain: Domain) -> Iterator[Row]:
 
 def _rule_row(config: ClusterConfig, domain: Domain, index: int, kind: str, text: str) -> Row:
     rule, file = domain.rules[index], config.declared_by(page_of(domain))
-    headers = (f"with {name}: {it}" if it else f"without {name}" for name, it in rule.match_headers.items())
+    conditions = shown_conditions(rule).items()
+    headers = (f"with {name}: {it}" if it else f"without {name}" for name, it in conditions)
     matches = [",".join(rule.methods), rule.path, *(f"except {it}" for it in rule.except_paths), *headers]
     source = f"rule {index + 1} in the file {file}" if file else f"rule {index + 1}"
     return Row(kind, " ".join(matches).lstrip(), text, source)

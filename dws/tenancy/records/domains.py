@@ -5,6 +5,7 @@ batch. The domain's own page then has one rule that refuses every request, and `
 rule once it has all the parts. So a reader that lacks a part never serves the domain without its guards.
 """
 
+import re
 from collections.abc import Mapping
 from hashlib import sha256
 from typing import Annotated, Final
@@ -33,6 +34,12 @@ ALIASES_MAX: Final = 32
 RULES_MAX_BYTES: Final = 64 * KIB
 #: What one page holds. The rest of its metadata is needed for Base64 or for quoting, and for other entries.
 _PAGE_BYTES: Final = 2_560
+#: The request headers that describe a client or its request. Any other header may carry a secret.
+_PLAIN_HEADERS: Final = re.compile(
+    r"host|user-agent|accept(-.*)?|content-(type|encoding)|origin|upgrade|connection|range|cache-control"
+    r"|sec-(fetch|ch)-.*|access-control-request-.*|x-requested-with|x-forwarded-(proto|host|for)|cf-ipcountry"
+)
+_PLAIN_VALUES: Final = re.compile(r"(?i)((bearer|basic) |[\w-]+=)?\*|v?[\d*]?|true|false|yes|no|on|off")
 
 
 class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
@@ -42,8 +49,8 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
     one of the keys cannot read the domain's record, so it never serves a domain without one of its guards.
 
     Attributes:
-        match_headers: The values that request headers must have. `*` stands for any text, and "" for a
-            header that is absent.
+        match_headers: The values that request headers must have. `*` stands for any text, and False for a
+            header that is absent. dws stores False as "".
         status: The status of a `redirect` or a `block`, or 0 for 301 and 403.
         passwords: The hash of each user's password.
         no_password: True to exempt the matching requests from passwords.
@@ -253,13 +260,25 @@ def _view(domain: Domain) -> dict[str, object]:
     }
 
 
+def is_secret_condition(name: str, value: str) -> bool:
+    """Return True if a value in `match_headers` may be a secret. `name` is in lower case."""
+    is_link = name == "referer" and value.startswith(("http:", "https:", "*"))
+    return not (is_link or _PLAIN_HEADERS.fullmatch(name) or _PLAIN_VALUES.fullmatch(value))
+
+
+def shown_conditions(rule: Rule) -> dict[str, str | bool]:
+    """Return a rule's `match_headers` as a file has them, but with HIDDEN in the place of each secret."""
+    conditions = ((name.lower(), it or "") for name, it in rule.match_headers.items())
+    return {name: HIDDEN if is_secret_condition(name, it) else it or False for name, it in conditions}
+
+
 def rule_view(rule: Rule) -> dict[str, object]:
-    """Return the keys of a rule that are set, without the hashes of passwords and request headers' values."""
+    """Return the keys of a rule that are set, without hashes and without the secrets in its headers."""
     shown = replace(
         rule, passwords=dict.fromkeys(rule.passwords, HIDDEN), upstreams=(), login_upstreams=(),
         request_headers=dict.fromkeys(rule.request_headers, HIDDEN),
         secret_headers=dict.fromkeys(rule.secret_headers, HIDDEN), sealed_headers={}, secret_sources={},
-        error_page=rule.error_page and HIDDEN,
+        error_page=rule.error_page and HIDDEN, match_headers=shown_conditions(rule),
     )  # fmt: skip
     return {"path": rule.path, **msgspec.json.decode(msgspec.json.encode(shown))}
 
