@@ -1,4 +1,4 @@
-"""Reading the guards that protect some pages. `dws.access.exposure` judges them."""
+"""Reading the guards that protect some pages. `dws.routing.readers` judges them."""
 
 from collections.abc import Iterable, Mapping
 from itertools import groupby
@@ -55,6 +55,10 @@ class GuardReader:
             versions |= {it.record.name: it.record.version for it in pages if it}
         return versions
 
+    async def files_above(self, names: Iterable[str]) -> dict[str, bytes | None]:
+        """Return the current rule files and release states above some pages, as `Readers` takes them."""
+        return await self.contents(await self.current_above(names))
+
     async def read(
         self, versions: Mapping[str, int], closed: Iterable[str] = (), new: Mapping[str, bytes] | None = None
     ) -> Guards:
@@ -67,6 +71,7 @@ class GuardReader:
     async def contents(
         self, versions: Mapping[str, int], new: Mapping[str, bytes] | None = None
     ) -> dict[str, bytes | None]:
+        """Return those of some versions and `new` files that apply, as `Readers` takes them."""
         names = (it for it in versions if versions[it] and self._applies(it))
         contents = {name: await self._content(name, versions[name]) for name in names}
         return contents | {name: data for name, data in (new or {}).items() if self._applies(name)}
