@@ -1,24 +1,15 @@
 """Compares who can read a site's paths before and after the activation of a release, without I/O."""
 
-from collections.abc import Collection, Mapping
 from functools import partial
 
-from dws.access.basic_auth import auth_rule_for
-from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file, passwords_in
-from dws.access.netlify_toml import password_headers
-from dws.access.password_lines import sample_paths, with_passwords_of
-from dws.access.password_settings import passwords_for, setting_for
+from dws.access.exposure import Guards, guarded_prefix, is_headers_file
+from dws.access.password_lines import PasswordFiles, as_headers, sample_paths, with_passwords_of
+from dws.access.password_settings import setting_for
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import is_public
-from dws.errors import ErrorReason
-from dws.hazards import ALLOW_LOSSES, Hazard
-from dws.primitives.pasted import decode_text
 from dws.protocol.names import folders_above
-from dws.protocol.urls import HEADERS, is_rules_file
+from dws.protocol.urls import is_rules_file
 from dws.tenancy.config import ClusterConfig
-
-#: The content of `_headers` and `netlify.toml` files, by the page names under which they apply.
-PasswordFiles = Mapping[str, bytes]
 
 
 class Comparison:
@@ -103,35 +94,3 @@ def is_unprotected(config: ClusterConfig, guards: Guards, name: str) -> bool:
     """Return True if anyone can read a page, without a key or a password."""
     is_guarded = guards.rule_for(name) or guards.hiding_state(name) or setting_for(config, name)
     return not (is_guarded or is_rules_file(name)) and is_public(config, name)
-
-
-def password_folders(files: Mapping[str, bytes | None]) -> set[str]:
-    """Return the folders, such as `/shop/members/`, in which some rule files set a password."""
-    rules = Guards(files).password_rules
-    return {f"{guarded_prefix(file)[:-1]}{it.rstrip('/')}/" for file in rules for it in rules[file]}
-
-
-def under_two_passwords(config: ClusterConfig, files: Mapping[str, bytes | None]) -> set[str]:
-    """Return the paths that need a file's valid password as well as the wider one of a setting."""
-    readable = {name: data for name, data in files.items() if data and is_password_file(name)}
-    auth = {name: passwords_in(name, data) for name, data in readable.items()}
-    rules = as_headers(readable).items()
-    samples = (guarded_prefix(name) + path[1:] for name, data in rules for path in sample_paths(data))
-    valid = (it for it in samples if (rule := auth_rule_for(it, auth)) and not rule.error)
-    return {it.removesuffix("*") for it in valid if len(passwords_for(config, it, auth)) == 2}
-
-
-def second_password_hazards(prefixes: Collection[str]) -> list[Hazard]:
-    text = "a visitor sends only one password, but would need that of a rule file and a wider one for"
-    remedy = "first give each of these its own password with `dws password set`"
-    return [Hazard(ErrorReason.OUTAGE, text, sorted(prefixes), remedy, ALLOW_LOSSES)] if prefixes else []
-
-
-def as_headers(files: PasswordFiles) -> dict[str, bytes]:
-    """Return one `_headers` file for each folder. It starts with the passwords of a stored `netlify.toml`."""
-    joined: dict[str, bytes] = {}
-    for name in sorted(files, key=is_headers_file):
-        data = decode_text(files[name]).encode() if is_headers_file(name) else password_headers(files[name])
-        target = guarded_prefix(name) + HEADERS
-        joined[target] = joined.get(target, b"") + data
-    return joined

@@ -9,15 +9,20 @@ from itertools import groupby
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-from dws.access.basic_auth import DEPTH_MAX
-from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file
-from dws.access.netlify_toml import NetlifyToml, joined_sections, split_sections
+from dws.access.basic_auth import DEPTH_MAX, Passwords, auth_rule_for
+from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file, passwords_in
+from dws.access.netlify_toml import NetlifyToml, joined_sections, password_headers, split_sections
+from dws.access.password_settings import passwords_for
 from dws.access.site_rules import LINE_MAX, Rules
 from dws.errors import ErrorReason
-from dws.hazards import ALLOW_PUBLIC, Hazard
+from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard
 from dws.primitives.pasted import decode_text
 from dws.protocol.names import folders_above
-from dws.protocol.urls import is_rules_file
+from dws.protocol.urls import HEADERS, is_rules_file
+from dws.tenancy.config import ClusterConfig
+
+#: The content of `_headers` and `netlify.toml` files, by the page names under which they apply.
+PasswordFiles = Mapping[str, bytes]
 
 _PASSWORD: Final = re.compile(r"[\s!]*basic-auth\s*(:|$)", re.IGNORECASE)
 _NOT_A_PATH: Final = re.compile(r"\s*([#!]|[^\s/:]+\s*:|$)")
@@ -48,6 +53,47 @@ class _Line(NamedTuple):
 def sample_paths(data: bytes) -> set[str]:
     """Return a path for each rule that sets or lifts a password, such as `/members/*`."""
     return {line.sample for line in _lines(decode_text(data))} - {""}
+
+
+def parsed_passwords(files: Mapping[str, bytes | None]) -> dict[str, Passwords]:
+    """Return the passwords of the password files among `files`. An unreadable file blocks all its pages."""
+    return {
+        name: Passwords.closed("unreadable") if data is None else passwords_in(name, data)
+        for name, data in files.items()
+        if is_password_file(name)
+    }
+
+
+def password_folders(files: Mapping[str, bytes | None]) -> set[str]:
+    """Return the folders, such as `/shop/members/`, in which some rule files set a password."""
+    rules = {name: it.folders for name, it in parsed_passwords(files).items()}
+    return {f"{guarded_prefix(file)[:-1]}{it.rstrip('/')}/" for file in rules for it in rules[file]}
+
+
+def under_two_passwords(config: ClusterConfig, files: Mapping[str, bytes | None]) -> set[str]:
+    """Return the paths that need a file's valid password as well as the wider one of a setting."""
+    readable = {name: data for name, data in files.items() if data and is_password_file(name)}
+    auth = parsed_passwords(readable)
+    rules = as_headers(readable).items()
+    samples = (guarded_prefix(name) + path[1:] for name, data in rules for path in sample_paths(data))
+    valid = (it for it in samples if (rule := auth_rule_for(it, auth)) and not rule.error)
+    return {it.removesuffix("*") for it in valid if len(passwords_for(config, it, auth)) == 2}
+
+
+def second_password_hazards(prefixes: Collection[str]) -> list[Hazard]:
+    text = "a visitor sends only one password, but would need that of a rule file and a wider one for"
+    remedy = "first give each of these its own password with `dws password set`"
+    return [Hazard(ErrorReason.OUTAGE, text, sorted(prefixes), remedy, ALLOW_LOSSES)] if prefixes else []
+
+
+def as_headers(files: PasswordFiles) -> dict[str, bytes]:
+    """Return one `_headers` file for each folder. It starts with the passwords of a stored `netlify.toml`."""
+    joined: dict[str, bytes] = {}
+    for name in sorted(files, key=is_headers_file):
+        data = decode_text(files[name]).encode() if is_headers_file(name) else password_headers(files[name])
+        target = guarded_prefix(name) + HEADERS
+        joined[target] = joined.get(target, b"") + data
+    return joined
 
 
 def may_set_passwords(name: str) -> bool:

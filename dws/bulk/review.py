@@ -8,7 +8,6 @@ from typing import Final, NamedTuple, Self
 from msgspec import Struct
 
 from dws.access.basic_auth import states_above
-from dws.access.comparison import as_headers, second_password_hazards, under_two_passwords
 from dws.access.exposure import (
     BlockingChange,
     Guards,
@@ -21,12 +20,15 @@ from dws.access.exposure import (
 )
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.password_lines import (
+    as_headers,
     ineffective_passwords,
     may_set_passwords,
     protected_names,
     restricts_access,
     sample_paths,
+    second_password_hazards,
     skipped_blocks,
+    under_two_passwords,
 )
 from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
 from dws.access.secret_files import HEAD_BYTES, secret_hazards

@@ -14,9 +14,14 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from dws.access.comparison import PasswordFiles, second_password_hazards, under_two_passwords
 from dws.access.exposure import Guards, is_password_file
-from dws.access.password_lines import ineffective_passwords, may_set_passwords
+from dws.access.password_lines import (
+    PasswordFiles,
+    ineffective_passwords,
+    may_set_passwords,
+    second_password_hazards,
+    under_two_passwords,
+)
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
 from dws.access.site_rules import FILE_MAX_BYTES

@@ -10,8 +10,9 @@ from itertools import islice
 from typing import Final
 
 from dws.access.basic_auth import password_files_for, states_above
-from dws.access.comparison import Comparison, PasswordFiles, is_unprotected
+from dws.access.comparison import Comparison, is_unprotected
 from dws.access.exposure import BlockingChange, Guards, is_password_file
+from dws.access.password_lines import PasswordFiles
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import is_opaque
 from dws.access.site_rules import FILE_MAX_BYTES, Rewrite, Rules
