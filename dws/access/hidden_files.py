@@ -25,6 +25,8 @@ _HIDDEN: Final = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
+#: The same expression in the syntax of JavaScript.
+BROWSER_PATTERN: Final = "".join(_HIDDEN.pattern.split()).replace(r"\Z", "$")
 _NAMED: Final = "dws-named"
 
 

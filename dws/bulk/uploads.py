@@ -1,34 +1,81 @@
 """Uploads of local files, which pass the review first. A target without visitors takes every file."""
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Final
 
+from msgspec import field
+
+from dws.access.hidden_files import is_hidden, is_named, naming
 from dws.access.visibility import is_public
 from dws.bulk.review import FileChange
 from dws.client.results import OnProgress, UploadResult
-from dws.hazards import Consent, require_accepted
+from dws.hazards import Consent, Hazard, require_accepted, unaccepted
+from dws.primitives.plurals import names_text
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import LocalPath, checked_directory
-from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile, scan_tree, with_page_names
+from dws.sdk.inputs.file_scan import (
+    PUBLISHING_ADVICE,
+    HiddenFiles,
+    IncludeHidden,
+    PlannedFile,
+    digest_of,
+    scan_tree,
+    with_page_names,
+)
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.tenancy.config import ClusterConfig
 
 _log = logging.getLogger("dws.client")
 
-#: A zarr dataset cannot be read without these files.
-_ZARR_METADATA: Final = ("!.zarray", "!.zattrs", "!.zgroup", "!.zmetadata")
-
 
 def hidden_files(
-    config: Callable[[], ClusterConfig], exclude: Sequence[str] = (), *, include_hidden: bool
+    config: Callable[[], ClusterConfig], exclude: Sequence[str] = (), *, include_hidden: IncludeHidden
 ) -> HiddenFiles:
     """Return an upload's filter, which leaves out hidden files only where visitors could read them."""
-    patterns = (*_ZARR_METADATA, *exclude)
-    return HiddenFiles(patterns, lambda name: is_public(config(), name), include_hidden=include_hidden)
+    return HiddenFiles(exclude, lambda name: is_public(config(), name), include_hidden=include_hidden)
+
+
+class Upload(FileChange, kw_only=True):
+    """A change whose review also decides which of its hidden files visitors get.
+
+    They get a file that the owner names now, or has named before. A secret needs no consent if they already
+    get the same content under its name.
+
+    Attributes:
+        files: The stored files that are on disk.
+        extras: The metadata to store with the named files. The review fills it in.
+        withheld: The files in a public place that visitors will not get. The review fills it in.
+    """
+
+    hidden: HiddenFiles
+    files: Sequence[PlannedFile] = ()
+    extras: dict[str, dict[str, str]] = field(default_factory=dict)
+    withheld: Sequence[str] = ()
+
+    def report(self, tell: Callable[[str], None]) -> None:
+        """Name the hidden files that are left out or withheld."""
+        self.hidden.report(tell)
+        if self.withheld:
+            tell(f"visitors do not get hidden files: {names_text(self.withheld)}; {PUBLISHING_ADVICE}")
+
+    async def _hazards(self) -> list[Hazard]:
+        config = self.config = self.config or await self.client.internal.config()
+        hazards = await super()._hazards()
+        secrets = Consent().including(hazards).secrets
+        hidden = [it for it in (*self.stored, *self.copied) if is_hidden(it) and is_public(config, it)]
+        files = [it for it in self.files if it.name in secrets]
+        pages = await self.client.stat({*hidden, *(it.name for it in files)})
+        records = (it.record for it in pages if it)
+        served = {it.name: it.digest for it in records if is_named(it) or not is_hidden(it.name)}
+        # The change goes on only if all of its secrets are accepted.
+        named = {*served, *secrets, *self.consent.secrets, *self.hidden.included}
+        self.extras = {it: naming(it) for it in hidden if self.hidden.includes_all or it in named}
+        self.withheld = [it for it in hidden if it not in self.extras]
+        same = (it.name for it in files if it.name in served and served[it.name] == digest_of(it.path))
+        return unaccepted(hazards, await self.client.internal.runner.offload(Consent.of, same))
 
 
 def check_patterns(
@@ -60,7 +107,7 @@ class UploadCalls(ClientCalls):
             exclude: Patterns in .gitignore syntax, relative to `directory`, or local paths, for files to
                 leave out. A pattern that matches nothing is logged as a warning.
             if_absent: Raise Conflict instead of replacing a page that already exists.
-            include_hidden: Store names that start with a dot even where visitors can read them.
+            include_hidden: Publish the hidden files, such as `.git/` or `prod.env`, where visitors can read.
             allow_secret: The secret files, such as private keys, that visitors are meant to read.
             allow_public: Go on even if a password or a blocking rule ends, or misses its files.
             allow_unseen: Store the files although visitors get a deployed release instead.
@@ -73,7 +120,7 @@ class UploadCalls(ClientCalls):
         """
         calls, directory = ClientCalls(self._runner, timeout_s=timeout_s), checked_directory(directory)
         config, use = await calls.internal.config(), PatternUse(exclude)
-        hidden = hidden_files(lambda: config, exclude, include_hidden=include_hidden)
+        hidden = hidden_files(lambda: config, exclude, include_hidden=include_hidden or allow_secret)
         scan = partial(
             scan_tree, follow_links=follow_links, exclude=exclude, use=use, skips_hidden=hidden.skips
         )
@@ -84,30 +131,41 @@ class UploadCalls(ClientCalls):
             allow_losses=allow_losses,
         ).within(to)  # fmt: skip
         stored = {it.name: it.head for it in files}
-        async with FileChange(calls, consent, stored, left_out=hidden.files, config=config):
+        change = Upload(
+            calls, consent, stored, left_out=hidden.files, config=config, hidden=hidden, files=files
+        )
+        async with change:
             for warning in use.warnings():
                 _log.warning("%s", warning)
-            hidden.report(_log.warning)
+            change.report(_log.warning)
             return await calls.upload_files(
                 files, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
-                on_progress=on_progress,
+                on_progress=on_progress, extras=change.extras,
             )  # fmt: skip
 
     async def upload_files(
         self, files: Sequence[tuple[str, LocalPath, int]], *, copies: int | None = None,
         keep_s: float | None = None, if_absent: bool = False, timeout_s: float = 60.0,
         on_progress: OnProgress = None, allow_secret: Sequence[str] = (), allow_public: bool = False,
-        allow_unseen: bool = False, allow_losses: bool = False,
+        allow_unseen: bool = False, allow_losses: bool = False, include_hidden: bool = False,
+        extras: Mapping[str, Mapping[str, str]] | None = None,
     ) -> UploadResult:  # fmt: skip
-        """Store files given as (page name, path, size) tuples, hidden or not, and otherwise like `upload`."""
+        """Store files given as (page name, path, size) tuples, hidden or not, and otherwise like `upload`.
+
+        `extras` maps a name to its user metadata.
+        """
         plan = [PlannedFile(name, Path(path), size) for name, path, size in files]
         calls = ClientCalls(self._runner, timeout_s=timeout_s)
         consent = Consent.of(
             with_page_names(allow_secret, plan), allow_public=allow_public, allow_unseen=allow_unseen,
             allow_losses=allow_losses,
         ).within("/")  # fmt: skip
-        async with FileChange(calls, consent, {it.name: it.head for it in plan}):
+        hidden = HiddenFiles(include_hidden=include_hidden)
+        change = Upload(calls, consent, {it.name: it.head for it in plan}, hidden=hidden, files=plan)
+        async with change:
+            change.report(_log.warning)
+            flagged = {name: {**(extras or {}).get(name, {}), **flag} for name, flag in change.extras.items()}
             return await calls.upload_files(
                 plan, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
-                on_progress=on_progress,
+                on_progress=on_progress, extras={**(extras or {}), **flagged},
             )  # fmt: skip

@@ -20,6 +20,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.access.exposure import is_password_file
+from dws.access.hidden_files import is_hidden
 from dws.access.password_lines import may_set_passwords, restricts_access
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.client.batching.spreading import SplitBudget
@@ -67,7 +68,7 @@ from dws.protocol.releases import File, SiteState, blob_name, check_count, pack_
 from dws.protocol.urls import SUFFIXES, is_rules_file
 from dws.sdk.calls import IsWanted, upload_batches
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile, digest_of, hidden_among
+from dws.sdk.inputs.file_scan import HiddenFiles, IncludeHidden, PlannedFile, digest_of
 from dws.sdk.transport.dispatcher import Result
 from dws.sdk.transport.thread_runner import complete
 
@@ -433,14 +434,14 @@ def rearranged(
             raise BadRequest(
                 f"cannot rename {source} to {target}: end both with a slash for a folder, or neither"
             )
-        if hidden_among([target]) and not (include_hidden or hidden_among([source])):
-            raise BadRequest(f"cannot rename {source} to {target}: hidden files are not published")
         if is_rules_file(source) and not is_rules_file(target):
             raise BadRequest(f"cannot rename {source} to {target}: visitors could then read the site's rules")
         moves |= {it: target + it.removeprefix(source) for it in _selected(remaining, source)}
     result = {it: it for it in remaining - moves.keys()}
     for old, new in moves.items():
         check_path(site, new)
+        if is_hidden(new) and not (include_hidden or is_hidden(old)):
+            raise BadRequest(f"cannot rename {old} to {new}: hidden files are not published")
         if result.setdefault(new, old) != old:
             raise Refused(
                 f"cannot rename {old}: {new} exists already; delete it first, or choose another name"
@@ -465,7 +466,7 @@ def _copies(paths: Collection[str], path: str) -> list[str]:
 
 def edited_contents(
     client: Client, site: str, base: Iterable[ReleaseFile], changes: Mapping[str, bytes | Path],
-    directory: Path, *, include_hidden: bool = False,
+    directory: Path, *, include_hidden: IncludeHidden = False,
 ) -> Contents:  # fmt: skip
     """Return the files of `base` with the changes. `directory` holds the new content during the deploy."""
 

@@ -16,7 +16,7 @@ from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.errors import BadRequest, DwsError
 from dws.primitives.plurals import names_text
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile, scan_tree
+from dws.sdk.inputs.file_scan import HiddenFiles, IncludeHidden, PlannedFile, scan_tree
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 _Tell = Callable[[str], None]
@@ -33,7 +33,7 @@ def read_rules(path: Path) -> bytes:
 
 def local_site(
     site: str, directory: Path, tell: _Tell, *, exclude: Sequence[str], follow_links: bool,
-    include_hidden: bool, use: PatternUse | None = None,
+    include_hidden: IncludeHidden, use: PatternUse | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Return the files to deploy from a directory. `Site.scan` describes the options."""
     unwanted = IgnorePatterns(exclude, directory, use)

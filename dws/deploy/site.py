@@ -74,7 +74,7 @@ from dws.protocol.releases import (
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, with_page_names
+from dws.sdk.inputs.file_scan import DOTFILE_PATTERNS, IncludeHidden, PlannedFile, with_page_names
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.inputs.signatures import checked_methods
@@ -214,7 +214,7 @@ class Site:
             raise ConfigError("--certificate applies only to the domains of --domain; pass both")
         client = self._client("adding a domain") if domains else None
         if not isinstance(source, list):
-            with self.scanning(source, include_hidden=include_hidden) as plan:
+            with self.scanning(source, include_hidden=include_hidden or allow_secret) as plan:
                 return self.deploy(
                     plan, message=message, domains=domains, preview=preview, keep=keep, grace_s=grace_s,
                     on_progress=on_progress, confirm=confirm, dry_run=dry_run, allow_public=allow_public,
@@ -225,8 +225,7 @@ class Site:
         name = checked_preview_name(preview) if isinstance(preview, str) else ""
         contents = Contents(self.prefix, source)
         consent = self._consent(allow_public, allow_losses, allow_secret, source)
-        hazards = self._file_hazards(contents)
-        sent = _with_secrets_of(hazards, consent)
+        hazards, secret_paths = self._file_hazards(contents)
         # A new domain must not serve the files of releases that were private.
         ends_grace = client is not None and not is_site_public(client, self.prefix)
         if client is not None and preview and not take(self._link(), Look()).state.hides_pages:
@@ -244,7 +243,7 @@ class Site:
         secret = secrets.token_hex(16)
         fields = (secret, self._by, contents.manifest, bool(preview), keep, grace_s, ends_grace)
         step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
-        _validate(step := replace(step, consent=sent))
+        _validate(step := replace(step, consent=consent._replace(secrets=secret_paths)))
         if client is not None and prepare_domains(client, self.prefix, dry_run=dry_run):
             created = "would create" if dry_run else "created"
             self._notify(f"{created} a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
@@ -260,7 +259,7 @@ class Site:
     def review(self, plan: list[PlannedFile]) -> Review:
         """Return what a deploy of the result of `scan` would take from the site. This stores nothing."""
         contents = Contents(self.prefix, plan)
-        hazards = self._file_hazards(contents)
+        hazards, _ = self._file_hazards(contents)
         return replace(self._compare(contents), paths=contents.files.keys(), file_hazards=hazards)
 
     def edit(
@@ -278,7 +277,7 @@ class Site:
             changes: The new content, or a local file, for each path such as `/index.html`.
             remove: The paths to remove first. A folder's path ends with a slash.
             rename: The new path of each file or folder. A file is never replaced by a rename.
-            include_hidden: Also add files whose names start with a dot.
+            include_hidden: Also add hidden files, as in `scan`.
             confirm: As in `deploy`, like the `allow_` arguments.
             based_on: The release in which the changes were made; by default, the one that is active now.
                 If another one is active when the edit commits, Refused is raised and nothing changes.
@@ -293,22 +292,23 @@ class Site:
         old_paths = {new: old for new, old in paths.items() if new != old}
         with TemporaryDirectory(prefix="dws-edit-") as directory:
             contents = edited_contents(
-                client, self.prefix, base, changes or {}, Path(directory), include_hidden=include_hidden
-            )
+                client, self.prefix, base, changes or {}, Path(directory),
+                include_hidden=include_hidden or allow_secret,
+            )  # fmt: skip
             consent = self._consent(allow_public, allow_losses, allow_secret, contents.sources.values())
-            hazards = self._file_hazards(contents)
+            hazards, secret_paths = self._file_hazards(contents)
             confirming(partial(require_accepted, hazards), consent, confirm)
             step = PublishEdit(
                 secrets.token_hex(16), self._by, contents.manifest, ends_grace=bool(remove or old_paths),
                 message=message, based_on=state.shown, old_paths=old_paths,
-                consent=_with_secrets_of(hazards, consent),
+                consent=consent._replace(secrets=secret_paths),
             )  # fmt: skip
             return self._publish(contents, step, lambda progress: None, confirm)
 
     @contextmanager
     def scanning(
         self, source: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
-        include_hidden: bool = False, confirm: Confirm | None = None,
+        include_hidden: IncludeHidden = False, confirm: Confirm | None = None,
     ) -> Iterator[list[PlannedFile]]:  # fmt: skip
         """Yield the files of a directory or a zip, as in `scan`. A zip's files exist only in the block."""
         if not Path(source).is_file():
@@ -320,7 +320,7 @@ class Site:
         if follow_links:
             raise ConfigError("links in a zip cannot be followed; unpack it and deploy the folder instead")
         with TemporaryDirectory(prefix="dws-zip-") as directory:
-            use = PatternUse([it for it in exclude if it not in HIDDEN_PATTERNS])
+            use = PatternUse([it for it in exclude if it not in DOTFILE_PATTERNS])
             plan = zipped_site(
                 self.prefix, Path(source), Path(directory), self._notify, exclude=exclude,
                 include_hidden=include_hidden, use=use,
@@ -329,18 +329,18 @@ class Site:
 
     def scan(
         self, directory: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
-        include_hidden: bool = False, confirm: Confirm | None = None,
+        include_hidden: IncludeHidden = False, confirm: Confirm | None = None,
     ) -> list[PlannedFile]:  # fmt: skip
         """Return the files of a directory and its project's `netlify.toml`, for `deploy`.
 
         Args:
             exclude: Patterns in .gitignore syntax, or local paths. `!.htaccess` includes that hidden file.
                 Unsafe is raised for one that matches nothing, but resembles the name of a file.
-            include_hidden: Include all names that start with a dot. By default, only `.well-known` is.
+            include_hidden: Include the hidden files, such as `.git/` or `prod.env`, or a list of them.
             confirm: Is called with the warnings about patterns that match nothing, which are otherwise
                 notices. If it returns False, Refused is raised.
         """
-        use = PatternUse([it for it in exclude if it not in HIDDEN_PATTERNS])
+        use = PatternUse([it for it in exclude if it not in DOTFILE_PATTERNS])
         plan = local_site(
             self.prefix, Path(directory), self._notify, exclude=exclude, follow_links=follow_links,
             include_hidden=include_hidden, use=use,
@@ -460,17 +460,20 @@ class Site:
         consent = Consent.of(with_page_names(paths, files), allow_public=public, allow_losses=losses)
         return consent.within(self.prefix)
 
-    def _file_hazards(self, contents: Contents) -> list[Hazard]:
-        reviewed: dict[str, File] = {}
-        found = take(self._link(), Look(new_parts=contents.parts))
-        if live := found.state.current:
-            for digest, part in found.live_parts.items():
-                files = read_part(part or contents.manifest_blobs[digest]).items()
-                reviewed.update(it for it in files if not live.may_be_secret(it[0]))
-        hazards = contents.hazards(reviewed)
+    def _file_hazards(self, contents: Contents) -> tuple[list[Hazard], frozenset[str]]:
+        """Return the hazards of the new files, and the paths of all secrets in the release.
+
+        A secret that the live release has accepted is no hazard while its content stays the same.
+        """
+        found, live = take(self._link(), Look(new_parts=contents.parts)), dict[str, File]()
+        for digest, part in found.live_parts.items():
+            live |= read_part(part or contents.manifest_blobs[digest])
+        hazards = contents.hazards(live)
+        accepted = (found.state.current and found.state.current.secret_files) or ()
+        kept = (it[1:] for it in accepted if (file := contents.files.get(it)) and live.get(it, file) == file)
         folders = open_folders(hazards)
         protected = take(self._link(), Look(protected_among=folders)).protected if folders else []
-        return without_protected(hazards, protected)
+        return without_protected(hazards, protected), Consent.of(kept).including(hazards).secrets
 
     def _compare(self, contents: Contents) -> Review:
         calls = calls_of(self._client("reviewing a deploy"))
@@ -566,11 +569,6 @@ class Site:
             advice = "connect to the balancer instead (-b, or dws.connect in Python)"
             raise ConfigError(f"{purpose} is not possible through a gateway; {advice}")
         return self._connection
-
-
-def _with_secrets_of(hazards: list[Hazard], consent: Consent) -> Consent:
-    """Return the consent for a deploy step, which names exactly the secrets that the review has found."""
-    return Consent(consent.options, Consent().including(hazards).secrets)
 
 
 def _validate(step: PublishRelease | Show) -> None:

@@ -152,7 +152,7 @@ class _Step(Struct, frozen=True, tag=True):
 class _Activating(_Step, frozen=True, kw_only=True):
     """A step that can activate a release. It raises Unsafe unless `consent` covers its hazards.
 
-    A deploy's consent names exactly the secrets that the client has found among the new files.
+    A deploy's consent names exactly the secrets that the client has found in the release.
     Without a consent, the sender has not reviewed its files, so the store reads and reviews them.
     """
 
@@ -494,7 +494,7 @@ class ReleaseStore:
         found = secret_record(step.consent.secrets) if step.consent else None
         if isinstance(step, PublishEdit) and before.current:
             new = replace(new, edited=edit_record([*before.current.edited, *review.changed]))
-            found = found if before.current.secret_files == () and not old_paths else None
+            found = found if before.current.secret_files is not None and not old_paths else None
         new = replace(new, is_open=review.is_open, secret_files=found)
 
         def published(state: SiteState) -> SiteState:

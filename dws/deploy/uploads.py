@@ -11,7 +11,7 @@ from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
 from dws.primitives.plurals import names_text
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile
+from dws.sdk.inputs.file_scan import HiddenFiles, IncludeHidden, PlannedFile
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 
@@ -23,7 +23,7 @@ class Selection(NamedTuple):
 
 
 def select_files(
-    site: str, files: list[PlannedFile], tell: Callable[[str], None], *, include_hidden: bool,
+    site: str, files: list[PlannedFile], tell: Callable[[str], None], *, include_hidden: IncludeHidden,
     exclude: Sequence[str] = (), folder: Path | None = None, use: PatternUse | None = None,
 ) -> Selection:  # fmt: skip
     """Apply the options of `Site.scan` to a list of files. Raises BadRequest if no file remains.
@@ -48,7 +48,7 @@ def select_files(
 
 
 def zipped_site(
-    site: str, source: Path, directory: Path, tell: Callable[[str], None], *, include_hidden: bool,
+    site: str, source: Path, directory: Path, tell: Callable[[str], None], *, include_hidden: IncludeHidden,
     exclude: Sequence[str], use: PatternUse | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Unpack a local zip to `directory`, and return the files to deploy."""

@@ -31,7 +31,7 @@ from dws.bulk.moves.rules import Move
 from dws.bulk.record import BulkChange
 from dws.bulk.removal.pages import PageRemoval
 from dws.bulk.review import FileChange
-from dws.bulk.uploads import hidden_files
+from dws.bulk.uploads import Upload, hidden_files
 from dws.client.results import PutResult
 from dws.errors import BadName
 from dws.filesystem.files import (
@@ -61,7 +61,7 @@ from dws.protocol.names import (
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
-from dws.sdk.inputs.file_scan import PlannedFile, with_page_names
+from dws.sdk.inputs.file_scan import HiddenFiles, IncludeHidden, PlannedFile, with_page_names
 from dws.sdk.inputs.guessed_types import declaration_for_copy
 from dws.sdk.inputs.local_names import file_identity, windows_name_error
 from dws.sdk.paging import pages_of
@@ -74,6 +74,8 @@ _log = logging.getLogger("dws.client")
 _BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options", "default_cache")
 _TEXT_OPTIONS: Final = ("encoding", "errors", "newline")
 _Paths = LocalPath | list[LocalPath]
+#: The metadata that publishes hidden files, by page name.
+_Flags = dict[str, dict[str, str]] | None
 #: The first part of a URL names a balancer only if it has a port. Otherwise, it is a top-level folder.
 _URL: Final = re.compile(r"dws://(?:(?P<balancer>[^/]+:\d+)(?=/|$))?(?P<path>.*)", re.DOTALL)
 #: The number of stack frames from `check_url_in_list` up to `get_fs_token_paths`, including both.
@@ -324,7 +326,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Upload files. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.put(plan := _TransferPlan(self), lpath, rpath, recursive, maxdepth=maxdepth)
         with os_errors(str(rpath)):
-            hidden = self._leave_out_hidden(plan, lpath, make_path_posix, include_hidden)
+            hidden = self._leave_out_hidden(plan, lpath, make_path_posix, include_hidden or allow_secret)
             pairs = ((self._changeable(name), Path(path)) for path, name in plan.pairs)
             files = [PlannedFile(name, path, 0) for name, path in pairs if path.is_file()]
             consent = Consent.of(
@@ -332,15 +334,22 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 allow_losses=allow_losses,
             ).within(_folder(rpath))  # fmt: skip
             stored = {it.name: it.head for it in files}
-            change = FileChange(calls_of(self._client), consent, stored, left_out=hidden)
+            change = Upload(
+                calls_of(self._client), consent, stored, left_out=hidden.files, hidden=hidden, files=files
+            )
             # A transaction stores its files only when it ends, so no host can have them yet.
             with nullcontext(complete(change.review())) if self._intrans else change:
-                super().put(*plan.in_safe_order(), callback=callback, **options)
+                change.report(_log.warning)
+                super().put(*plan.in_safe_order(), callback=callback, flags=change.extras, **options)
 
     def _leave_out_hidden(
-        self, plan: "_TransferPlan", given: _Paths, absolute: Callable[[LocalPath], str], include_hidden: bool
-    ) -> list[PlannedFile]:
-        """Take the hidden files out of a plan, unless the caller has named them, and return them."""
+        self,
+        plan: "_TransferPlan",
+        given: _Paths,
+        absolute: Callable[[LocalPath], str],
+        include_hidden: IncludeHidden,
+    ) -> HiddenFiles:
+        """Take the hidden files out of a plan, unless the caller has named them."""
         hidden = hidden_files(cache(self._client.internal.config), include_hidden=include_hidden)
         # A pattern names everything that precedes its first wildcard, and any dot that starts a segment.
         paths = (absolute(it) for it in (given if isinstance(given, list) else [given]))
@@ -353,8 +362,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             return not hidden.skips(path.removeprefix(top).rstrip("/"), file)
 
         plan.pairs = [it for it in plan.pairs if is_wanted(*it)]
-        hidden.report(_log.warning)
-        return hidden.files
+        return hidden
 
     def get(
         self, rpath: _Paths, lpath: _Paths, recursive: bool = False, callback: Callback = DEFAULT_CALLBACK,
@@ -378,21 +386,27 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             allow_secret, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
         ).within(_folder(path2))
         with os_errors(str(path2)):
-            self._leave_out_hidden(plan, path1, self._strip_protocol, include_hidden)
+            hidden = self._leave_out_hidden(plan, path1, self._strip_protocol, include_hidden or allow_secret)
             sources = {self._changeable(new): self._strip_protocol(old) for old, new in plan.pairs}
             pages = zip(sources, self._client.stat(list(sources.values())), strict=True)
             copied = {name: page.record for name, page in pages if page}
-            with FileChange(calls_of(self._client), consent, copied=copied):
-                super().copy(*plan.in_safe_order(), recursive=recursive, on_error=on_error, **options)
+            change = Upload(calls_of(self._client), consent, copied=copied, hidden=hidden)
+            with change:
+                change.report(_log.warning)
+                super().copy(
+                    *plan.in_safe_order(), recursive, on_error=on_error, flags=change.extras, **options
+                )
 
     def _stage(self, path: LocalPath) -> int:
         return usual_stage(self._strip_protocol(path), is_removal=False)
 
     def put_file(
         self, lpath: LocalPath, rpath: LocalPath, callback: Callback = DEFAULT_CALLBACK,
-        mode: str = "overwrite", **options: Any,
+        mode: str = "overwrite", flags: _Flags = None, **options: Any,
     ) -> None:  # fmt: skip
         source, name = Path(lpath), self._changeable(rpath)
+        if flags and name in flags:
+            options["extra"] = {**options.get("extra", {}), **flags[name]}
         if _is_exclusive(mode):
             options["if_version"] = ABSENT
         if self._intrans or options or source.is_dir():
@@ -403,7 +417,11 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._put({name: source}, on_progress=lambda progress: callback.absolute_update(progress.bytes_done))
 
     def cp_file(
-        self, path1: LocalPath, path2: LocalPath, on_copied: Callable[[Record, str], None] | None = None
+        self,
+        path1: LocalPath,
+        path2: LocalPath,
+        on_copied: Callable[[Record, str], None] | None = None,
+        flags: _Flags = None,
     ) -> None:
         """Copy a page with its metadata inside the cluster. A directory has only its S3 marker to copy.
 
@@ -415,7 +433,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             record, name = markers[0], folder_marker(name)
         if record is not None:
             span = Span(record.name, record.version, 0, record.size)
-            extra = record.extra | declaration_for_copy(record)
+            extra = record.extra | declaration_for_copy(record) | (flags or {}).get(name, {})
             self._put({name: span}, content_types={name: record.content_type}, extras={name: extra})
             if on_copied is not None:
                 on_copied(record, name)

@@ -339,6 +339,7 @@ class ClientCalls(ClientState):
         if_absent: bool = False,
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
+        extras: Mapping[str, Mapping[str, str]] | None = None,
     ) -> UploadResult:
         """Store (page name, path, size) tuples without a review. The public clients add the review."""
         check_expiry(keep_s, {})
@@ -347,7 +348,13 @@ class ClientCalls(ClientState):
         total = Progress(0, len(files), 0, size_bytes, 0, copies or _DEFAULT_COPIES, "")
         result = UploadResult(0, 0, 0, 0, total.copies)
         conditions = {name: messages.ABSENT for name, _, _ in files} if if_absent else {}
-        store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
+        store = partial(
+            self._store_files,
+            conditions=conditions,
+            extras=extras or {},
+            copies=total.copies,
+            timeout_s=timeout_s,
+        )
 
         def on_stored(items: list[PutItem], stored: BatchResult) -> None:
             result.pages += len(items)
@@ -417,6 +424,7 @@ class ClientCalls(ClientState):
         files: Sequence[tuple[str, Path, int]],
         *,
         conditions: Mapping[str, int],
+        extras: Mapping[str, Extra],
         copies: int,
         keep_s: float,
         timeout_s: float,
@@ -440,6 +448,8 @@ class ClientCalls(ClientState):
                 while waiting and len(running) < _UPLOAD_WINDOW:
                     with ExitStack() as held:
                         items = await self._file_items(waiting.popleft(), held, conditions, bool(keep_s))
+                        for item in (it for it in items if it.name in extras):
+                            set_extra(item, extras[item.name])
                         share = ceil(parts * len(items) / small_files)
                         writer = SpreadWriter(runner, items, share, copies, keep_s, timeout_s, on_stored)
                         writer.begin(held)

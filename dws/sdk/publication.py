@@ -29,7 +29,6 @@ from dws.routing.table import Backend, RouteTable, compile_table
 from dws.routing.validation import MAINTENANCE_STATUS, takes_all
 from dws.sdk.calls import ClientCalls, upload_batches
 from dws.sdk.inputs.content_types import content_type
-from dws.sdk.inputs.file_scan import hidden_among
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.paging import Pager
 from dws.sdk.stored_guards import GuardReader
@@ -126,7 +125,6 @@ async def _starts(client: ClientCalls, batch: list[StoredFile]) -> dict[str, byt
 
 #: How many parts of a release's file list are decoded in one go.
 _PARTS_AT_ONCE: Final = 32
-_REPOSITORY: Final = re.compile(r".*?/\.(git|hg|svn)/")
 #: The index of an apt or RPM repository, which takes the place of a home page.
 _PACKAGE_INDEX: Final = re.compile(r"/(InRelease|Release|Packages(\.[gx]z)?|repodata/repomd\.xml)\Z")
 #: Stands for a file in a folder that is created later.
@@ -257,7 +255,7 @@ def _opened_keys(old: Bucket, new: Bucket) -> list[str]:
 
 
 async def password_removal_hazards(client: ClientCalls, after: ClusterConfig, prefix: str) -> list[Hazard]:
-    """Return the secrets and dotfiles that a folder's password has kept private. `after` lacks it."""
+    """Return the secrets that a folder's password has kept private. `after` lacks it."""
     if setting_for(after, prefix) or not public_prefixes(after, prefix[:-1]):
         return []
     served = await served_files(client, prefix)
@@ -332,16 +330,11 @@ async def _has_site(client: ClientCalls, prefix: str) -> bool:
 async def _content_hazards(
     client: ClientCalls, prefix: str, served: Served, names: list[str], hidden: Sequence[str] = ()
 ) -> list[Hazard]:
-    """Return the secrets and dotfiles among some of the `files` and of the `hidden` pages of a prefix."""
+    """Return the secrets among some of the `files` and of the `hidden` pages of a prefix."""
     files = [(it, served.files[it]) for it in names if it not in served.reviewed]
     files += ((it, served.hidden[it]) for it in hidden)
     relative = ((name.removeprefix(prefix), file) for name, file in files)
-    hazards = await secret_hazards_among(client, prefix, relative, unlisted=served.unlisted)
-    # A release has dotfiles only if its deploy asked for them. An empty one, such as `.keep`, tells nothing.
-    stored = [name for name, file in files if file.page == name and file.size]
-    if dotfiles := hidden_among([*stored, *filter(_REPOSITORY.match, names)], prefix):
-        hazards.append(exposure("this would publish hidden files", "remove them first", dotfiles))
-    return hazards
+    return await secret_hazards_among(client, prefix, relative, unlisted=served.unlisted)
 
 
 async def _ignored_passwords(client: ClientCalls, served: Served, names: list[str]) -> list[Hazard]:

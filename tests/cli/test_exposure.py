@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from dws.access.hidden_files import naming
 from dws.cli import prompts
 from dws.tenancy.config import ClusterConfig
 from tests.cli.fake_client import FakeClient, Run, tree
@@ -17,18 +18,29 @@ KEY = "-----BEGIN PRIVATE KEY-----\n"
 def test_put_leaves_out_hidden_files_that_visitors_could_read(run: Run, client: FakeClient) -> None:
     tree(Path(".out"), ".git/HEAD", ".git/a/.b", "a/.x", ".well-known/ok", ".well-known/.y", "a.b")
     Path(".out/.venv").symlink_to("nowhere")
-    result = run("put", ".out", "--to", "/.p/")
-    assert (result.exit_code, sorted(client.pages)) == (0, ["/.p/.well-known/ok", "/.p/a.b"])
+    result = run("put", ".out", "--to", "/p/")
+    assert (result.exit_code, sorted(client.pages)) == (0, ["/p/.well-known/ok", "/p/a.b"])
     assert result.stderr == (
-        "dws: left out hidden files: /.p/.git/, /.p/.venv, /.p/.well-known/.y, /.p/a/.x;"
+        "dws: left out hidden files: /p/.git/, /p/.venv, /p/.well-known/.y, /p/a/.x;"
         " to publish them, use --include-hidden (in Python, include_hidden=True)\n"
     )
 
 
-@pytest.mark.parametrize("arguments", [".x", ". --include-hidden", ". --exclude !.x"])
+@pytest.mark.parametrize(
+    "arguments", [".x --include-hidden", ". --include-hidden", ". --exclude !.x", ". --allow-secret .x"]
+)
 def test_hidden_file_is_stored_on_request(run: Run, client: FakeClient, arguments: str) -> None:
     tree(Path(), ".x")
     assert (run("put", *arguments.split()).stderr, list(client.pages)) == ("", ["/.x"])
+    assert client.puts[-1]["extras"] == {"/.x": naming("/.x")}
+
+
+@pytest.mark.parametrize("arguments", ["a.env", "- --to /a.env"])
+def test_put_says_how_to_publish_a_file_that_is_withheld(run: Run, client: FakeClient, arguments) -> None:
+    tree(Path(), "a.env")
+    stderr = run("put", *arguments.split()).stderr
+    assert "visitors do not get hidden files: /a.env; to publish them, use --include-hidden" in stderr
+    assert (list(client.pages), client.puts[-1]["extras"]) == (["/a.env"], {})
 
 
 def test_only_the_private_part_of_a_target_takes_every_file(run: Run, client: FakeClient) -> None:

@@ -90,8 +90,6 @@ def with_proxy(client, name):
 HAZARDS = {
     "domain for storage": ({"pay.csv": b"1"}, None, ADD_DOMAIN, "has no home page", ""),
     "domain for a secret": (HOME | {"tls/a.txt": KEY}, None, ADD_DOMAIN, "tls/a.txt", "tls/a.txt"),
-    "domain for a checkout": (HOME | {".git/config": b"[core]"}, None, ADD_DOMAIN, "/.git/", ""),
-    "public hidden file": ({".bash_history": b"ls"}, None, MAKE_PUBLIC, "hidden files", ""),
     "domain without its password": (PROTECTED, as_storage, ADD_DOMAIN, "protect nothing", ""),
     "public secret": ({"a.txt": KEY}, None, MAKE_PUBLIC, "a.txt", "a.txt"),
     "public without its password": (PROTECTED, None, MAKE_PUBLIC, "protect nothing", ""),
@@ -224,9 +222,9 @@ def test_redeploy_reviews_only_what_the_active_release_has_not(shared_cluster, t
     files = {f"{number}.txt": b"%d" % number for number in range(300)} | {"a.txt": KEY, "a": b"A=1"}
     site.deploy(tree(tmp_path, files), allow_secret=["a.txt"])
     monkeypatch.setattr(secret_files, "secret_in", lambda *it: searched.append(it[0]) or secret_in(*it))
-    with pytest.raises(dws.Unsafe, match=r"private keys: 7\.txt, a\.txt.*credentials: a\.env"):
+    with pytest.raises(dws.Unsafe, match=r"private keys: 7\.txt;.*credentials: a\.env"):
         site.deploy(tree(tmp_path, {"7.txt": KEY, "a.env": b"A=1"}))
-    assert searched == ["7.txt", "a.env", "a.txt"]
+    assert searched == ["7.txt", "a.env"]
 
 
 @pytest.mark.parametrize("earlier", ["release", "edited release", "unreviewed release", "stored pages"])

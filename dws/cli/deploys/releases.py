@@ -30,7 +30,7 @@ from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.sdk.audited import author_of
 from dws.sdk.client import Client
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS
+from dws.sdk.inputs.file_scan import DOTFILE_PATTERNS
 from dws.tenancy.records import Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60
@@ -105,7 +105,7 @@ def _grace_seconds(text: str) -> float:
     " web pages.  [default: unchanged; initially 3d]",
 )  # fmt: skip
 @tree_options
-@click.option("--include-hidden", is_flag=True, help="Also publish names that start with a dot, like .env.")
+@click.option("--include-hidden", is_flag=True, help="Also publish hidden files, like .git/ or prod.env.")
 @prompts.dry_run_option
 @_consent_options
 @prompts.yes_option
@@ -120,9 +120,9 @@ def deploy(
 
     Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
     the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
-    in `dws put`, but names that start with a dot are left out, except .well-known. If everything in a zip is
-    in one folder, that folder is the site. A deploy that would publish a secret, drop a password, replace
-    edits or take files off a site is refused. At a terminal, you are asked instead.
+    in `dws put`, but hidden files are left out even for a private site. If everything in a zip is in one
+    folder, that folder is the site. A deploy that would publish a secret, drop a password, replace edits or
+    take files off a site is refused. At a terminal, you are asked instead.
 
     Files previously stored under SITE with `dws put` stay in place, and the public ones become its first
     release. Visitors do not see later puts into the site while a deployed release is active.
@@ -130,15 +130,15 @@ def deploy(
     if no_hidden and include_hidden:
         raise click.UsageError("use only one of --no-hidden and --include-hidden")
     if no_hidden:
-        exclude = (*HIDDEN_PATTERNS, *exclude)
+        exclude = (*DOTFILE_PATTERNS, *exclude)
     may_ask = not (yes or dry_run or session.json)
     # With an admin key, a dry run can also name the ordinary pages that a first deploy would hide.
     needs_client = bool(domains) or (dry_run and _optional_client(session) is not None)
     with _site(session, to, needs_client=needs_client) as site:
         prefix = site.prefix
         scanning = site.scanning(
-            source, follow_links=follow_links, exclude=exclude, include_hidden=include_hidden,
-            confirm=prompts.confirmation(may_ask=may_ask),
+            source, follow_links=follow_links, exclude=exclude, confirm=prompts.confirmation(may_ask=may_ask),
+            include_hidden=include_hidden or accepted["allow_secret"],
         )  # fmt: skip
         plan = click.get_current_context().with_resource(scanning)
         output.warn_of_each(site_checks.deploy_warnings(plan, prefix))

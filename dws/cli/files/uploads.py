@@ -15,8 +15,7 @@ import click
 from dws.access.exposure import can_protect
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import is_public
-from dws.bulk.review import FileChange
-from dws.bulk.uploads import check_patterns, hidden_files
+from dws.bulk.uploads import Upload, check_patterns, hidden_files
 from dws.cli import output, prompts, times, trees, windows
 from dws.cli.files import mirror, put_target
 from dws.cli.files.undo_notes import UndoNote
@@ -38,7 +37,7 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client, Progress, page_calls
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.file_scan import (
-    HIDDEN_PATTERNS,
+    DOTFILE_PATTERNS,
     HiddenFiles,
     PlannedFile,
     folder_name,
@@ -84,7 +83,7 @@ tree_options = stacked(
 # Directories are always uploaded recursively, but people type the flag of `cp`.
 @click.option("-r", "-R", "--recursive", is_flag=True, hidden=True, expose_value=False)
 @tree_options
-@click.option("--include-hidden", is_flag=True, help="Store hidden files even where visitors can read them.")
+@click.option("--include-hidden", is_flag=True, help="Publish hidden files, like .git/ or prod.env.")
 @click.option("--delete", is_flag=True, help="Remove files under PREFIX that PATH lacks (prompts).")
 @prompts.yes_option
 @prompts.allow_public_option
@@ -127,9 +126,10 @@ def put(
     only directories. '!keep.bak' includes a file that an earlier pattern excluded. A local path, such as
     site/drafts, works too. A pattern that matches nothing causes a warning.
 
-    If visitors can read the target, hidden files are left out. The upload is then refused if it would publish
-    a secret, such as a private key or a database, or end a password, or if a deployed site would hide it. A
-    private target takes every file.
+    If visitors can read the target, hidden files are left out. One that is given as a PATH is stored, but
+    visitors get it only with --include-hidden. The upload is refused if it would publish a secret, such as a
+    private key or a database, or end a password, or if a deployed site would hide it. A private target takes
+    every file.
 
     Every put resets the expiry of its files, including unchanged ones. Without --keep, they never expire.
 
@@ -161,16 +161,18 @@ def put(
         if len(paths) > 1:
             raise click.UsageError("- (standard input) must be the only source; set the file name with --to")
         consent = Consent.of(allow_secret, **accepted).within(posixpath.dirname(to))
-        _put_stdin(session, target, to, condition, options, consent)
+        _put_stdin(session, target, to, condition, options, consent, include_hidden=include_hidden)
         return
     put_target.check_stray_sources(paths, exclude)
     use = PatternUse(exclude)
     if no_hidden:
-        exclude = (*HIDDEN_PATTERNS, *exclude)
+        exclude = (*DOTFILE_PATTERNS, *exclude)
     if name or put_target.names_file(target, paths, to, may_ask=may_ask):
         name, to = to, to[: to.rindex("/") + 1]
     with_folders = with_folders or put_target.keeps_folders(paths, to, may_ask=may_ask)
-    hidden = hidden_files(lambda: target.config or ClusterConfig(), exclude, include_hidden=include_hidden)
+    hidden = hidden_files(
+        lambda: target.config or ClusterConfig(), exclude, include_hidden=include_hidden or allow_secret
+    )
     plan = scan(
         paths, to, follow_links=follow_links, exclude=exclude, use=use, with_folders=with_folders,
         skips_hidden=hidden.skips,
@@ -185,13 +187,13 @@ def put(
     change = mirror.compare(session, plan, paths[0], to, exclude, use) if delete else None
     removed, old_names = (change.surplus_names, change.old_names()) if change else ((), {})
     check_patterns(use, to, target.config or ClusterConfig(), plan, removed)
-    reviewed = FileChange(
+    reviewed = Upload(
         page_calls(target.client), Consent.of(with_page_names(allow_secret, plan), **accepted).within(to),
         {it.name: it.head for it in plan}, removed, old_names=old_names, left_out=hidden.files + configs,
-        config=target.config, confirm=prompts.confirmation(may_ask=may_ask),
+        config=target.config, confirm=prompts.confirmation(may_ask=may_ask), hidden=hidden, files=plan,
     )  # fmt: skip
     _review(session, reviewed, {it.name: it.origin for it in plan})
-    _say_what_is_left_out(hidden, use, reviewed.confirm)
+    _check_unmatched(use, reviewed.confirm)
     if dry_run:
         _show_dry_run(session, plan, change, condition)
         return
@@ -199,7 +201,7 @@ def put(
         change.confirm()
     written = WrittenFiles()
     with target.client as client, reviewed:
-        upload = partial(_store, client, plan, condition, options, written)
+        upload = partial(_store, client, plan, condition, options | {"extras": reviewed.extras}, written)
         if change is None:
             info, note = upload(lambda: None), UndoNote()
         else:
@@ -234,8 +236,7 @@ def _check_target_options(
         trees.check_name_or_prefix(to, is_prefix=True)
 
 
-def _say_what_is_left_out(hidden: HiddenFiles, use: PatternUse, confirm: Confirm | None) -> None:
-    hidden.report(lambda text: output.say(f"dws: {output.printable(text)}"))
+def _check_unmatched(use: PatternUse, confirm: Confirm | None) -> None:
     # A script passes the same patterns whether or not there is something to exclude.
     if not confirm:
         output.warn_of_each(use.warnings())
@@ -255,15 +256,16 @@ def _configs_above(
     return configs
 
 
-def _review(session: Session, change: FileChange, origins: Mapping[str, str]) -> None:
+def _review(session: Session, change: Upload, origins: Mapping[str, str]) -> None:
     """Raise Unsafe unless the user accepts each hazard. `origins` has the local path of each page."""
     findings = list(_findings(session, change, origins))
     if change.config:  # a dry run also works without a cluster
         complete(change.review())
     output.warn_of_each(map(site_checks.line_of, findings))
+    change.report(lambda text: output.say(f"dws: {output.printable(text)}"))
 
 
-def _findings(session: Session, change: FileChange, origins: Mapping[str, str]) -> Iterator[Finding]:
+def _findings(session: Session, change: Upload, origins: Mapping[str, str]) -> Iterator[Finding]:
     """Yield the rules and the scripts that will have no effect for visitors."""
     config = change.config or ClusterConfig()
     sites = site_checks.sites_of(config, session.settings.get("sites"))
@@ -355,7 +357,7 @@ class _StandardInput:
 
 def _put_stdin(
     session: Session, target: put_target.Connection, name: str, condition: int | None,
-    options: dict[str, Any], consent: Consent,
+    options: dict[str, Any], consent: Consent, *, include_hidden: bool,
 ) -> None:  # fmt: skip
     if name.endswith("/"):
         raise click.UsageError("- (standard input) requires a full file name: --to /name")
@@ -365,10 +367,11 @@ def _put_stdin(
         return output.data(f"- → {output.printable(name)}")
     source, written = _StandardInput(), WrittenFiles()
     stored = {name: lambda size_bytes: source.start[:size_bytes]}
-    reviewed = FileChange(page_calls(target.client), consent, stored, config=target.config)
+    hidden = HiddenFiles(include_hidden=include_hidden)
+    reviewed = Upload(page_calls(target.client), consent, stored, config=target.config, hidden=hidden)
     _review(session, reviewed, {name: name})
     with target.client as client, reviewed:
-        info = _put_one(client, name, source, condition, options, written)
+        info = _put_one(client, name, source, condition, options | {"extras": reviewed.extras}, written)
         put_target.warn_of_clash(client, name)
     _report(session, info, options.get("keep_s"), written)
 

@@ -15,22 +15,26 @@ from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
 
+from dws.access.hidden_files import is_hidden
+from dws.access.secret_files import HEAD_BYTES, secret_in
 from dws.errors import BadName, DwsError
 from dws.primitives.plurals import names_text
 from dws.primitives.printable import printable
 from dws.protocol.limits import CHUNK_BYTES, GIB, PAGE_MAX_BYTES
-from dws.protocol.names import SYSTEM, check_name, kind_of, name_error
+from dws.protocol.names import SYSTEM, check_name, folders_above, kind_of, name_error
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 from dws.sdk.inputs.local_names import composed, is_link
 
-#: The exclude patterns for hidden files: names that start with a dot, except `.well-known`.
-HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")
-_HIDDEN: Final = re.compile(r"/\.(?!well-known(/|\Z))[^/]*/?")
+PUBLISHING_ADVICE: Final = "to publish them, use --include-hidden (in Python, include_hidden=True)"
+#: The exclude patterns that `--no-hidden` stands for.
+DOTFILE_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")
 #: A pattern that excludes names at any depth, and has no letter or digit.
 _NAME_WILDCARD: Final = re.compile(r"(\*\*/)?[*?._]+/?")
 
 #: Gets the relative path of a hidden file or folder and its planned page, and returns True to leave it out.
 SkipsHidden = Callable[[str, "PlannedFile"], bool]
+#: True to include all hidden files, or else the paths of `allow_secret`, which include only those files.
+IncludeHidden = bool | Sequence[str]
 
 
 class PlannedFile(NamedTuple):
@@ -49,12 +53,6 @@ class PlannedFile(NamedTuple):
     def head(self, size_bytes: int) -> bytes:
         with open(self.path, "rb", buffering=0) as file:
             return file.read(size_bytes)
-
-
-def hidden_among(names: Iterable[str], to: str = "") -> list[str]:
-    """Return the dotfiles and outermost dot-directories in `names`, looking only below the folder `to`."""
-    start = len(to.rstrip("/"))
-    return sorted({name[: found.end()] for name in names if (found := _HIDDEN.search(name, start))})
 
 
 def digest_of(path: Path) -> bytes:
@@ -180,7 +178,7 @@ class _Scanner:
             relative = inside + name + ("/" if self._is_directory(entry) else "")
             if self._excluded.names(relative) or self._is_excluded_from_parent(path, relative.endswith("/")):
                 continue
-            if "/." in f"/{relative}" and self._skips_hidden(
+            if is_hidden(f"/{relative}") and self._skips_hidden(
                 relative, PlannedFile(f"{prefix}/{relative[len(inside) :]}", path, 0)
             ):
                 continue
@@ -249,25 +247,43 @@ def with_page_names(paths: Iterable[str], files: Iterable[PlannedFile]) -> set[s
     return names.union(it.name for it in (files if local else ()) if os.path.abspath(it.path) in local)
 
 
+def _absolute(path: str | Path) -> str:
+    return Path(os.path.abspath(path)).as_posix()
+
+
+def _is_secret(relative: str, file: PlannedFile) -> bool:
+    is_readable = file.path.is_file() and os.access(file.path, os.R_OK)
+    return is_readable and secret_in(relative, file.head(HEAD_BYTES)) is not None
+
+
 class HiddenFiles:
     """A filter for hidden files, and the record of those that it has left out.
 
     Args:
         exclude: The user's patterns. One such as `!.htaccess` includes that hidden file.
         is_public: Returns False for a page name that no visitor can read. Such a file is not left out.
+
+    Attributes:
+        files: The files and folders that were left out.
+        included: The page names of the hidden files that the user has asked to publish.
     """
 
     def __init__(
         self, exclude: Sequence[str] = (), is_public: Callable[[str], bool] = lambda name: True, *,
-        include_hidden: bool = False,
+        include_hidden: IncludeHidden = False,
     ) -> None:  # fmt: skip
-        self._exclude, self._is_public, self._include_hidden = exclude, is_public, include_hidden
+        self._exclude, self._is_public, self.includes_all = exclude, is_public, include_hidden is True
+        paths = () if isinstance(include_hidden, bool) else include_hidden
+        named = [each for it in paths for each in (_absolute(it), "/" + it.removeprefix("./").lstrip("/"))]
+        self._named = {each.rstrip("/") for it in named for each in (it, *folders_above(it))}
         self.files: list[PlannedFile] = []
+        self.included: set[str] = set()
         self._names: set[str] = set()
 
     @cached_property
     def _patterns(self) -> IgnorePatterns:
-        return IgnorePatterns((*HIDDEN_PATTERNS, *self._exclude))
+        # Folders are matched like files, so that `!/docs/` does not include the hidden folders within it.
+        return IgnorePatterns(["*", *(it.rstrip("/") or it for it in self._exclude)])
 
     @property
     def names(self) -> list[str]:
@@ -276,12 +292,19 @@ class HiddenFiles:
 
     def skips(self, relative: str, file: PlannedFile) -> bool:
         """Return True to leave out a file or folder, given its path below what the user has named."""
-        if self._include_hidden or not (outermost := hidden_among([f"/{relative}"])):
+        if not (is_hidden(path := f"/{relative}") and self._is_public(file.name)):
             return False
-        if not (self._is_public(file.name) and self._patterns.covers(relative)):
+        parts = [it for it in (*folders_above(path), path) if is_hidden(it[it.rfind("/", 0, -1) :])]
+        spellings = (it.rstrip("/") for it in (path, file.name, _absolute(file.path)))
+        is_named = self.includes_all or not self._named.isdisjoint(spellings)
+        if is_named or not any(self._patterns.names(it.strip("/")) for it in parts):
+            self.included.add(file.name)
+            return False
+        # A checkout always has dotfiles. Any other secret is a mistake, which the review refuses.
+        if "/." not in path and _is_secret(relative, file):
             return False
         self.files.append(file)
-        self._names.add(file.name.removesuffix(f"/{relative}") + outermost[0])
+        self._names.add(file.name.removesuffix(path) + min(parts, key=len))
         return True
 
     def without(self, files: Iterable[PlannedFile], folder: str) -> list[PlannedFile]:
@@ -290,5 +313,4 @@ class HiddenFiles:
 
     def report(self, tell: Callable[[str], None]) -> None:
         if self._names:
-            advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
-            tell(f"left out hidden files: {names_text(self.names)}; {advice}")
+            tell(f"left out hidden files: {names_text(self.names)}; {PUBLISHING_ADVICE}")

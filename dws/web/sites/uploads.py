@@ -49,8 +49,9 @@ _log = logging.getLogger("dws.http.uploads")
 _RETRY_AFTER_S: Final = "2"
 _CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
 
-#: Gets the first chunk of an upload, or nothing for a removal. The change is made within its context.
-_Review = Callable[[bytes], AbstractAsyncContextManager[None]]
+#: Gets the first chunk of an upload, or nothing for a removal. The change is made within its context,
+#: which yields further metadata for the page.
+_Review = Callable[[bytes], AbstractAsyncContextManager[dict[str, str]]]
 
 
 class _UploadRequest(Struct):
@@ -166,14 +167,14 @@ class UploadHandler:
         with closing(UploadBuffer(self._transfers, reader, folder_of(head.name))) as buffer:
             if isinstance(source := await buffer.source(head.length), bytes):
                 digests.append(blake3(source).digest())
-                async with review(source) if review else nullcontext():
-                    copies, is_new = await self._store(head, source, condition, request)
+                async with review(source) if review else nullcontext({}) as extra:
+                    copies, is_new = await self._store(head, source, condition, extra, request)
             else:
                 start = await anext(source) if review else b""
                 spool = partial(put_spooled, self._client.internal.runner, buffer, start)
-                async with review(start) if review else nullcontext():
+                async with review(start) if review else nullcontext({}) as extra:
                     stream = HashedStream(_joined(start, source), head.length, digests.append, spool)
-                    copies, is_new = await self._store(head, stream, condition, request)
+                    copies, is_new = await self._store(head, stream, condition, extra, request)
         headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
         if not is_new:
             request.response_empty(204, headers)
@@ -183,14 +184,15 @@ class UploadHandler:
         request.response_str(201, headers, f"{escape_controls(text)}\n")
 
     async def _store(
-        self, head: _UploadRequest, body: bytes | HashedStream, condition: int, request: Exchange
-    ) -> tuple[int, bool]:
+        self, head: _UploadRequest, body: bytes | HashedStream, condition: int, extra: dict[str, str],
+        request: Exchange,
+    ) -> tuple[int, bool]:  # fmt: skip
         """Store a page durably. Return the number of copies, and True if the page is new."""
         result = await self._client.put(
             {head.name: body},
             conditions=None if condition == ANY else {head.name: condition},
             content_types={head.name: head.content_type},
-            extras={head.name: declaration(head.content_type)},
+            extras={head.name: declaration(head.content_type) | extra},
             is_wanted=request.is_awaited,
         )
         return result.copies, bool(result.new) if condition == ANY else condition == ABSENT

@@ -168,7 +168,7 @@ def test_command_line_deploys_a_zipped_project(cluster, client, bucket, tmp_path
     built = dict.fromkeys(("dist/index.html", "dist/.env", "dist/a.map", "dist/prod.env", "src/a.ts"), b"x")
     source = zip_of(tmp_path / "site", built | {"netlify.toml": b'[build]\npublish = "dist"\n' + TOML})
     done = cluster.command("deploy", source, "--to", bucket, "--exclude", "*.map")
-    assert sorted(live(client, Site(client, bucket))) == ["_headers", "index.html", "prod.env"]
+    assert sorted(live(client, Site(client, bucket))) == ["_headers", "index.html"]
     assert f"hidden files: {bucket}.env" in done.stderr
 
 

@@ -16,11 +16,11 @@ from typing import Final
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.access.hidden_files import is_hidden
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.primitives.stored_times import credible
 from dws.protocol.releases import Release, SiteState
 from dws.protocol.urls import uncompressed
-from dws.sdk.inputs.file_scan import hidden_among
 from dws.web.server.request_fields import KnownFields
 
 _COOKIE: Final = "dws-release-"
@@ -125,7 +125,7 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
     if active is None or not (active.manifest or earlier):
         return []
     # A hidden file that a deploy has left out is more likely a secret than an asset.
-    if is_navigation(visitor, path) or hidden_among([path], site):
+    if is_navigation(visitor, path) or is_hidden(path.removeprefix(site)):
         return [active]
     if cookie:
         own = [each for each in earlier if each is opened or _short_hash(each.secret) == cookie]

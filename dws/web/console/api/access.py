@@ -5,6 +5,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from dws.access.hidden_files import BROWSER_PATTERN
 from dws.access.key_changes import KeyChanges
 from dws.access.policy import Action, readable_folders
 from dws.config.revocation import changes_by_key, revoke_descendants
@@ -60,6 +61,7 @@ async def session(call: Call) -> Document:
         "deploy_folders": caller.folders(Action.DEPLOY),
         "log_folders": [ROOT] if logged is None else sorted({it.prefix for it in logged}),
         "gateway_url": call.services.gateway_url,
+        "hidden_names": BROWSER_PATTERN,
     }
 
 

@@ -132,7 +132,9 @@ async def deploy(call: Call, query: _Deploy) -> Document:
             files = await receive_files(call.reader, prefix[:-1], directory)
             await wait_for_turn()
         plan, hidden = selection = await call.in_thread(
-            lambda: select_files(prefix[:-1], files, warnings.append, include_hidden=query.include_hidden)
+            lambda: select_files(
+                prefix[:-1], files, warnings.append, include_hidden=query.include_hidden or query.allow_secret
+            )
         )
         warnings += await _warnings(call, prefix, plan)
         if query.dry_run:

@@ -1,6 +1,7 @@
 """The API for files and folders."""
 
-from contextlib import aclosing
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import Final
 
@@ -10,6 +11,7 @@ from dws.bulk.moves.plan import plan_move
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.removal.pages import FolderRemoval
 from dws.bulk.review import ALLOW_UNSEEN, FileChange
+from dws.bulk.uploads import Upload
 from dws.errors import BadName, ErrorReason
 from dws.hazards import Consent, Hazard, Unsafe
 from dws.protocol.error_table import report_of
@@ -17,6 +19,7 @@ from dws.protocol.extras import TAGS
 from dws.protocol.messages import Record
 from dws.protocol.names import OBJECTS, format_version, kind_of
 from dws.sdk.inputs.content_types import content_type
+from dws.sdk.inputs.file_scan import HiddenFiles
 from dws.tenancy.records.access_keys import Right
 from dws.web.base.content.reasons import known_bucket
 from dws.web.console.api.buckets import folder_document, password_for
@@ -42,6 +45,10 @@ class Accepting(Consenting, kw_only=True):
     def consent(self, target: str) -> Consent:
         """Return the consent to a change of a file or folder, in which secrets may have relative paths."""
         return Consent.of(**self.accepted, allow_unseen=self.allow_unseen).within(target.rpartition("/")[0])
+
+
+class _Write(Accepting, kw_only=True):
+    include_hidden: bool = False
 
 
 class FolderChange(Accepting):
@@ -141,16 +148,21 @@ async def describe_file(call: Call, query: Source) -> Document:
     }
 
 
-async def write_file(call: Call, query: Accepting) -> None:
+async def write_file(call: Call, query: _Write) -> None:
     """Store or remove a file as a PUT or DELETE at a gateway does, but after a review."""
     name, config = call.request.path.removeprefix(FILES), call.caller.config
     call.request.bucket = known_bucket(config, name)
     call.caller.check_file(name, Action.WRITE if call.request.method == "PUT" else Action.DELETE)
 
-    def review(start: bytes) -> FileChange:
-        if call.request.method == "DELETE":
-            return FileChange(call.client, query.consent(name), removed=[name], config=config)
-        return FileChange(call.client, query.consent(name), {name: lambda size: start[:size]}, config=config)
+    @asynccontextmanager
+    async def review(start: bytes) -> AsyncIterator[dict[str, str]]:
+        stored = {} if call.request.method == "DELETE" else {name: lambda size: start[:size]}
+        change = Upload(
+            call.client, query.consent(name), stored, removed=() if stored else [name], config=config,
+            hidden=HiddenFiles(include_hidden=query.include_hidden),
+        )  # fmt: skip
+        async with change:
+            yield change.extras.get(name, {})
 
     if not query.allow_unseen and (reason := await why_unseen(call, name)):
         raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])

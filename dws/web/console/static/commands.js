@@ -13,7 +13,7 @@ const quoted = word => /^[\w@%+=:,./-]+$/.test(word) ? word
 // Nested arrays are flattened, and falsy words are left out.
 const lineOf = words => words.flat(2).filter(Boolean).map(String).map(quoted).join(" ");
 
-let session = null;
+export let session = null;
 
 export function showCommandsFor(signedIn) {
   session = signedIn;

@@ -1,9 +1,10 @@
 // Collects local files from a drop or a file chooser, as {path, file} with a path such as "photos/a.jpg".
 
+import {session} from "./commands.js";
 import {el, notify} from "./ui.js";
 
-// The names that `--no-hidden` leaves out.
-export const isHidden = ({path}) => path.split("/").some(part => part.startsWith(".") && part !== ".well-known");
+// Return true for a file that visitors get only if its owner names it.
+export const isHidden = ({path}) => new RegExp(session.hidden_names, "i").test(`/${path}`);
 
 // Return the names at the top of the picked paths, with a trailing slash for a folder.
 export const topNames = picked => [...new Set(picked.map(({path}) => path.match(/^[^/]*\/?/)[0]))];

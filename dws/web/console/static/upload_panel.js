@@ -85,7 +85,7 @@ export async function startUpload(folder, picked) {
     await review(folder, picked.filter(each => isChosen.has(each) || each.file.name === ".htaccess"), accepted, signal);
     if (queue.items.every(item => ["done", "skipped"].includes(item.state))) queue.clear();
     fill(commandBox, command(line())).className = "loader";
-    queue.add(folder, chosen, accepted);
+    queue.add(folder, chosen, {...accepted, include_hidden: hidden.areIncluded()});
   };
   if (!hidden.control) {
     try {
