@@ -189,15 +189,18 @@ def matches_wildcards(pattern: str, text: str) -> bool:
     return matches_chunks(pattern.split("*"), text) if "*" in pattern else text == pattern
 
 
-def chunks_overlap(first: Sequence[str], second: Sequence[str]) -> bool:
-    """Return True if some text matches both patterns, which have the form that `matches_chunks` takes."""
-    if len(first) == 1:
-        return matches_chunks(second, first[0])
-    if len(second) == 1:
-        return matches_chunks(first, second[0])
+def common_pattern(first: str, second: str) -> str:
+    """Return a pattern as in `matches_wildcards` whose matches fit two others, or "" if no text fits both."""
+    if "*" not in first:
+        return first if matches_wildcards(second, first) else ""
+    if "*" not in second:
+        return second if matches_wildcards(first, second) else ""
     # The wildcards of each pattern can take all inner chunks of the other, so only the ends can conflict.
-    starts, ends = (sorted((first[at], second[at]), key=len) for at in (0, -1))
-    return starts[1].startswith(starts[0]) and ends[1].endswith(ends[0])
+    chunks = first.split("*"), second.split("*")
+    starts, ends = (sorted((it[at] for it in chunks), key=len) for at in (0, -1))
+    if not (starts[1].startswith(starts[0]) and ends[1].endswith(ends[0])):
+        return ""
+    return "*".join([starts[1], *chunks[0][1:-1], *chunks[1][1:-1], ends[1]])
 
 
 def _parse(segments: Sequence[str], used: Collection[str]) -> tuple[_Segment, ...]:

@@ -18,6 +18,8 @@ from msgspec.structs import replace
 from dws.config.change import ADD, KEEP, MARK, REMOVE, Change, World, opens_more, removed
 from dws.config.consistency import completed, new_relays
 from dws.config.entries import entries_for
+from dws.config.guard_review import GuardReview
+from dws.config.marks import marked_records
 from dws.config.review import Review, Step
 from dws.config.views import details_of, name_of
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
@@ -31,7 +33,7 @@ from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.proxies import lists_hosts
 from dws.tenancy.proxy_health import ProxyInfo, proxy_info
-from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy, SitePassword, extra_of, record_kind
+from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy, SitePassword, extra_of, page_of, record_kind
 from dws.tenancy.records.domains import split_domain
 
 #: A batch has at most 1 MiB of metadata, and a record or an audit entry takes up to 4 KiB.
@@ -70,11 +72,15 @@ class Applied(Struct, frozen=True):
 
 
 class Plan(NamedTuple):
-    """The reviewed steps of a change, and the hazards that its author has not accepted."""
+    """The reviewed steps of a change, and the hazards that its author has not accepted.
+
+    `marked` has the records of the addresses that the change would close, with the marks that prevent it.
+    """
 
     world: World
     steps: list[Step]
     hazards: list[Hazard]
+    marked: Sequence[Domain | Bucket] = ()
 
     @property
     def changes(self) -> list[Change]:
@@ -139,6 +145,13 @@ async def change(
         awaits_hosts: False to succeed even if a host that is away lacks a new protection.
     """
     plan = await reviewed(client, world, completed(world, changes), by, consent)
+    if plan.marked and not plan.hazards:
+        # The author has accepted that these addresses stay open, which from now on takes their marks.
+        asked = {it.page: it for it in changes}
+        for record in plan.marked:
+            own = asked.get(page_of(record)) or Change.to(world.config, record)
+            asked[own.page] = own._replace(new=record, is_implied=False).classified(world.config)
+        plan = await reviewed(client, world, completed(world, list(asked.values())), by, consent)
     if _is_planning.get():
         raise _Planned(plan)
     contents = await write(client, plan, by)
@@ -171,9 +184,14 @@ async def reviewed(
         steps.append(step := await review.step(each))
         folder = f"/{each.new.name}" if isinstance(each.new, Bucket) else getattr(each.new, "prefix", "")
         hazards += unaccepted(step.hazards, consent.within(folder))
-    hazards += unaccepted(review.last_hazards(), consent)
+    guards = GuardReview(client, world.config, review.result(), (it for step in steps for it in step.changes))
+    found = await guards.findings()
+    # A deploy has reviewed its domains before it stored their files.
+    if not any(it.host and it.is_reviewed for it in changes):
+        hazards += unaccepted(found.hazards, consent)
     # The domains of one folder may share a hazard.
-    return Plan(world, steps, list({(it.text, tuple(it.names)): it for it in hazards}.values()))
+    distinct = list({(it.text, tuple(it.names)): it for it in hazards}.values())
+    return Plan(world, steps, distinct, marked_records(review.result(), found.closed))
 
 
 async def write(

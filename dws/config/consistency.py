@@ -32,7 +32,7 @@ from dws.runtime.endpoints import BEATS_OFFSET
 from dws.tenancy.certification import check_certifiable
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.proxies import PLACEHOLDERS, check_names_free
-from dws.tenancy.records import DOMAINS, Domain, Proxy, ProxyUpstream, page_of
+from dws.tenancy.records import DOMAINS, Bucket, Domain, Proxy, ProxyUpstream, page_of
 from dws.tenancy.records.proxies import ErrorPage
 from dws.tenancy.records.registry import removal_time
 from dws.tenancy.upstreams import UNIX, parse_upstream, why_forbidden
@@ -45,6 +45,8 @@ def completed(world: World, changes: list[Change]) -> list[Change]:
     by_page = {it.page: it for it in changes}
     _check_room(world.config, changes)
     check_names(world, [it for it in changes if isinstance(it.new, Domain) and it.has_effect])
+    if any(_marks_of(it.new) - _marks_of(it.old) for it in changes):
+        check_nodes_serve(world.status, "the mark of an address that is public despite a guard")
     hosts = dict.fromkeys(it.host for it in changes if it.host)
     after = _with_domains(world.config, changes)
     by_page |= {it.page: it for it in _implied(world, after, hosts, by_page)}
@@ -54,6 +56,12 @@ def completed(world: World, changes: list[Change]) -> list[Change]:
     if relayed := new_relays(world.config, after, hosts):
         _check_relays(world, after, relayed, by_page)
     return sorted((it for it in changes if it.action != KEEP or it.is_implied), key=lambda it: it.order)
+
+
+def _marks_of(record: object) -> set[str]:
+    if isinstance(record, Domain):
+        return {it.path for it in record.rules if it.public}
+    return set(record.public_despite_guards if isinstance(record, Bucket) else ())
 
 
 def _with_domains(config: ClusterConfig, changes: list[Change]) -> ClusterConfig:

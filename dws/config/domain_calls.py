@@ -104,7 +104,7 @@ class DomainCalls(ClientCalls):
         """Stop serving a domain and its proxies, and return the domain. Raises NotFound.
 
         `with_certificate` deletes its certificate in the same write, so that no gateway orders another.
-        Raises Unsafe if the domain has guards, unless `allow_public` is set.
+        Raises Unsafe if another address would then serve what its guards cover, unless `allow_public` is set.
         """
         domain = _existing(world := await read_world(self), host)
         changes = [Change.to(world.config, removed(domain, world.now))]

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dws.access.password_settings import setting_for
 from dws.access.policy import FrontEnd, Principal, has_ended
-from dws.access.visibility import public_prefixes, visibility
+from dws.access.visibility import visibility
 from dws.config.bucket_review import check_access_block, expiry_hazards
 from dws.config.change import DOMAINS_RANK, KEEP, REMOVE, Change, World
 from dws.config.consistency import check_nodes_serve
@@ -23,7 +23,6 @@ from dws.errors import BadRequest, ConfigError, ErrorReason, Refused
 from dws.hazards import ALLOW_LOSSES, Hazard, exposure
 from dws.primitives.printable import shell_word
 from dws.protocol.names import ROSTER_PAGE
-from dws.routing.review import first_password_hazards, rule_hazards
 from dws.sdk import password_review, publication
 from dws.sdk.audited import author_of
 from dws.sdk.calls import ClientCalls
@@ -32,7 +31,7 @@ from dws.tenancy.app_groups import is_closed
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
-from dws.tenancy.proxies import covers_proxy, host_ids
+from dws.tenancy.proxies import host_ids
 from dws.tenancy.records import (
     KEYS,
     ROOT,
@@ -93,13 +92,10 @@ class Review:
         self._unstaged += changes
         return Step(changes, entries, hazards)
 
-    def last_hazards(self) -> list[Hazard]:
-        """Return the hazards that only the result of the whole plan shows."""
+    def result(self) -> ClusterConfig:
+        """Return the configuration that the reviewed changes would leave."""
         self._stage(self._rank)
-        hosts = dict.fromkeys(
-            it.host for it in self._changes if it.host and it.has_effect and not it.is_reviewed
-        )
-        return [each for it in hosts for each in rule_hazards(self._world.config, self._config, it)]
+        return self._config
 
     @cached_property
     def _planned(self) -> ClusterConfig:
@@ -186,9 +182,7 @@ class Review:
     async def _follow_passwords(self, change: Change) -> list[Hazard]:
         """Let the passwords of a domain's URLs follow it to its new target."""
         config, new = self._config, change.new
-        paths = [it.path for it in self._routed.proxies.get(new.host, ())]
-        first_path = paths[0] if len(paths) == 1 and not new.rules else ""
-        copies, hazards = await password_review.follow_domain(self._client, config, new, first_path)
+        copies, hazards = await password_review.follow_domain(self._client, config, new)
         if change.mark and copies:
             stored = config.pages_of(SitePassword)
             declared = {page: it for page, it in stored.items() if self._world.config.declared_by(page)}
@@ -277,7 +271,7 @@ class Review:
         is_revived = not change.old and getattr(stored.setting, "id", "") == key.id
         if is_revived and change.mark and stored.mark.secret in (b"", change.mark.secret):
             text = f"the access key {key.name} was revoked, and could come back with the same secret"
-            return key, [exposure(text, "give it another `id` and a new secret")]
+            return key, [Hazard(ErrorReason.EXPOSURE, text, (), "give it another `id` and a new secret")]
         return key, []
 
     async def _password(self, change: Change) -> tuple[SitePassword, list[Hazard]]:
@@ -289,16 +283,13 @@ class Review:
                 record, await client.internal.runner.offload(new_hash, change.secret)
             )
         prefix, hazards = record.prefix, []
-        if (prefix, record.previews) not in config.passwords:
-            planned = self._planned.changed(passwords=config.passwords)
-            if passwords.is_folder_prefix(prefix):
-                # A folder that the plan publishes or creates is no typo, even while it is empty.
-                is_named = prefix[1:-1] in self._planned.domains_by_folder or prefix[1:-1] in config.buckets
-                meant = prefix if is_named else await password_review.meant_prefix(client, config, prefix)
-                hazards = await password_review.new_password_hazards(
-                    client, config, prefix, meant, record.previews
-                )
-            hazards += [] if record.previews else first_password_hazards(planned, prefix, record.user)
+        if (prefix, record.previews) not in config.passwords and passwords.is_folder_prefix(prefix):
+            # A folder that the plan publishes or creates is no typo, even while it is empty.
+            is_named = prefix[1:-1] in self._planned.domains_by_folder or prefix[1:-1] in config.buckets
+            meant = prefix if is_named else await password_review.meant_prefix(client, config, prefix)
+            hazards = await password_review.new_password_hazards(
+                client, config, prefix, meant, record.previews
+            )
         return replace(record, set_at=password_review.password_time(config, prefix)), hazards
 
     async def _password_removal(self, change: Change) -> list[Hazard]:
@@ -311,23 +302,13 @@ class Review:
             return []
         is_folder, outer = passwords.is_folder_prefix(prefix), setting_for(after, prefix, record.previews)
         hazards = []
-        if not change.is_reviewed and await self._is_served(after, record):
-            need = f"only a password of {passwords.shown_prefix(outer.prefix)}" if outer else "no password"
-            text = f"without its last user, visitors of {passwords.shown_prefix(prefix)} would need {need}"
+        if record.previews and not (change.is_reviewed or outer):
+            text = f"without its last user, the previews of {prefix} would need no password"
             hazards.append(exposure(text, "add another user first"))
         if is_folder and not record.previews:
             hazards += await publication.password_removal_hazards(client, after, prefix)
             hazards += await password_review.doubling_hazards(client, config, after, prefix) if outer else []
         return hazards
-
-    async def _is_served(self, config: ClusterConfig, password: SitePassword) -> bool:
-        if not passwords.is_folder_prefix(prefix := password.prefix):
-            # Once a domain has a site, the passwords of that folder apply instead.
-            domain = config.domains.get(passwords.shown_prefix(prefix).partition("/")[0])
-            return domain is not None and not domain.prefix
-        if password.previews or public_prefixes(config, prefix[:-1]) or covers_proxy(config, prefix):
-            return True
-        return any(passwords.overlap(prefix, it) for it in await self._client.internal.app_paths(""))
 
 
 def _is_indexed(change: Change) -> bool:

@@ -6,6 +6,8 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import quote, urlsplit
 
+from dws.config.change import Change
+from dws.config.guard_review import GuardReview
 from dws.deploy.versions import OrdinaryPages
 from dws.errors import Conflict, NotAllowed, NotFound, Refused
 from dws.hazards import Hazard
@@ -13,13 +15,12 @@ from dws.protocol.addresses import origin_of
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.releases import SiteState
-from dws.routing.review import rule_hazards
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls
 from dws.sdk.certificate_calls import read_preview_budget
 from dws.sdk.client import Client, calls_of
-from dws.sdk.password_review import follow_domain, with_passwords
+from dws.sdk.password_review import follow_domain
 from dws.sdk.publication import domain_hazards
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
@@ -53,8 +54,9 @@ async def review_domains(
         passwords, lost = await follow_domain(client, config, domain, release=release)
         hazards += lost
         # The next domain finds this one, and the passwords that it has brought along.
-        after = with_passwords(config, passwords).changed(domains={**config.domains, domain.host: domain})
-        hazards += rule_hazards(config, after, domain.host)
+        after = config.with_records(*passwords, domain)
+        review = GuardReview(client, config, after, [Change.to(config, domain)])
+        hazards += (await review.findings(domain.prefix, release)).hazards
         config = after
     # All of them serve the same files.
     return hazards + await domain_hazards(client, before, domains[0], is_deploying=release is not None)

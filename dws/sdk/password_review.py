@@ -2,24 +2,22 @@
 
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from itertools import islice
 from os.path import commonprefix
 from typing import Final
 
 from msgspec.structs import replace
 
 from dws.access.basic_auth import password_files_for
-from dws.access.exposure import BlockingChange, Guards, can_protect
+from dws.access.exposure import can_protect
 from dws.access.password_lines import password_folders, second_password_hazards, under_two_passwords
 from dws.access.password_settings import setting_for
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import published_at, visibility
 from dws.errors import ErrorReason, IntegrityError, NotFound, Unavailable
-from dws.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard, exposure
-from dws.primitives.printable import shell_word
+from dws.hazards import ALLOW_PUBLIC, Hazard, exposure
 from dws.protocol.messages import ANY
 from dws.protocol.names import folders_above
 from dws.sdk.audited import RecordWrite, write_records
@@ -33,10 +31,9 @@ from dws.tenancy.records import ROOT, Domain, SitePassword, page_of
 
 #: The most rule files of one folder that a review reads.
 _RULE_FILES_MAX: Final = 1_000
-_WILDCARD: Final = re.compile(r"/(:|[^/]*\*).*")
 
 #: The content of rule files, by name. None means unreadable.
-_RuleFiles = Mapping[str, bytes | None]
+RuleFiles = Mapping[str, bytes | None]
 _ScopesByHost = dict[str, list[tuple[str, bool]]]
 
 
@@ -109,7 +106,7 @@ async def doubling_hazards(
     client: ClientCalls, before: ClusterConfig, after: ClusterConfig, prefix: str
 ) -> list[Hazard]:
     """Return a hazard if a change of a folder's setting makes visitors need a file's password as well."""
-    _, files = await _served_rules(client, before, prefix)
+    _, files = await served_rules(client, before, prefix)
     return second_password_hazards(under_two_passwords(after, files) - under_two_passwords(before, files))
 
 
@@ -174,18 +171,16 @@ async def _is_folder(client: ClientCalls, config: ClusterConfig, prefix: str) ->
 
 
 async def follow_domain(
-    client: ClientCalls, config: ClusterConfig, new: Domain, proxy_path: str = "",
-    release: _RuleFiles | None = None,
-) -> tuple[list[SitePassword], list[Hazard]]:  # fmt: skip
-    """Return the password records that keep a domain's URLs protected, and the guards that it would lose.
+    client: ClientCalls, config: ClusterConfig, new: Domain, release: RuleFiles | None = None
+) -> tuple[list[SitePassword], list[Hazard]]:
+    """Return the passwords that keep a domain's URLs protected, and a hazard if ended ones would return.
 
     Args:
-        proxy_path: The path of the first proxy, if the new domain has no folder.
-        release: The names that a deploy is about to publish in that folder, with its rule files' content.
+        release: The names that a deploy is about to publish there, with its rule files' content.
     """
-    if not isinstance(old := config.records.get(page_of(new)), Domain) and not config.passwords:
+    if not config.passwords:
         return [], []
-    by_host, config = _scopes_by_host(config), config.with_records(new)
+    old, by_host, config = config.records.get(page_of(new)), _scopes_by_host(config), config.with_records(new)
     changes = await _addressed_passwords(client, config, by_host, "" if new.prefix else new.host)
     if not isinstance(old, Domain) or old.prefix == new.prefix:
         return changes, []
@@ -193,88 +188,46 @@ async def follow_domain(
         return changes, []
     if config.buckets.get(top_folder(old.prefix), DEFAULTS).removed_at:
         return changes, []
-    _, old_files = await _served_rules(client, config, old.prefix)
-    names, new_files = await _served_rules(client, config, new.prefix, release)
+    _, old_files = await served_rules(client, config, old.prefix)
+    names, new_files = await served_rules(client, config, new.prefix, release)
     move = _DomainMove(config, old, new, names, changes)
     move.carry_passwords(old_files, new_files)
-    move.compare_blocks(old_files, new_files, proxy_path)
-    return move.changes, move.hazards(proxy_path)
+    return move.changes, move.hazards()
 
 
 class _DomainMove:
-    """Compares the passwords and blocking rules of a domain's old and new targets.
-
-    `names` are the files that the domain will serve from the new target.
-    """
+    """Lets the passwords of a domain's old target follow it. `names` are the files of the new target."""
 
     def __init__(
         self, config: ClusterConfig, old: Domain, new: Domain, names: Iterable[str],
         changes: list[SitePassword],
     ) -> None:  # fmt: skip
         self.changes = changes
-        self._config, self._after = config, with_passwords(config, changes)
+        self._config, self._after = config, config.with_records(*changes)
         self._old, self._new, self._names = old, new, names
         self._source, self._target = password_prefix(old, ""), password_prefix(new, "")
-        self._lost: dict[str, str] = {}
-        """The URL paths that would lose a guard, each with the flags of the command that protects it."""
-        self._changed: set[str] = set()
-        """The URL paths that would accept other passwords."""
 
-    def carry_passwords(self, old_files: _RuleFiles, new_files: _RuleFiles) -> None:
-        """Copy each password setting that can follow the domain, and note the other protected paths."""
-        source, target, after, guards = self._source, self._target, self._after, Guards(new_files)
-        own_folders, guarded = password_folders(new_files), _guarded_paths(self._config, source, old_files)
-        new_folders = own_folders - {target + it.removeprefix(source) for it in password_folders(old_files)}
-        for (path, previews), setting in guarded.items():
-            prefix, own = target + path, after.passwords.get((target + path, previews))
-            current = setting_for(after, prefix, previews)
-            is_covered = current or ((rule := guards.rule_for(f"{prefix}-")) and not rule.error)
-            if (previews and not self._new.prefix) or (
-                is_covered and not path and setting in (None, current)
-            ):
-                continue
-            if own and not (setting and self._may_replace(own, setting)):
+    def carry_passwords(self, old_files: RuleFiles, new_files: RuleFiles) -> None:
+        """Copy each password setting that can follow the domain. The review of guards finds the others."""
+        source, target = self._source, self._target
+        moved_folders = {target + it.removeprefix(source) for it in password_folders(old_files)}
+        new_folders = password_folders(new_files) - moved_folders
+        for (path, previews), setting in _settings_around(self._config, source).items():
+            prefix, own = target + path, self._after.passwords.get((target + path, previews))
+            if (previews and not self._new.prefix) or setting_for(self._after, prefix, previews) is setting:
                 continue
             # A copy must not take the place of the passwords in the new folder's own rule files.
-            displaces = not own and any(overlap(prefix, it) for it in new_folders)
-            if setting and not (displaces or self._has_other_address(prefix)):
-                self._copy(setting, own, prefix, previews)
-            elif setting and is_covered:
-                if _logins(setting) != _logins(current):
-                    self._changed.add(f"/{path}")
-            elif not (is_covered or (not setting and prefix in own_folders)):
-                self._lost.setdefault(f"/{path}", " --previews" if previews else "")
-        for (path, previews), own in _guarded_paths(self._config, target, {}).items():
-            if own and (path, previews) not in guarded and self._may_be_revoked(own, path, previews):
-                self._changed.add(f"/{path}")
+            if self._may_replace(own, setting) if own else not any(overlap(prefix, it) for it in new_folders):
+                if previews or not self._has_other_address(prefix):
+                    self._copy(setting, own, prefix, previews)
 
-    def compare_blocks(self, old_files: _RuleFiles, new_files: _RuleFiles, proxy_path: str) -> None:
-        """Note the paths that only the old folder's `_redirects` blocks."""
-        source, target, new = self._source, self._target, self._new
-        proxies = [it.path for it in self._config.proxies.get(new.host, ())] if new.prefix else [proxy_path]
-        redirects = old_files.get(f"{source}_redirects") or b"", new_files.get(f"{target}_redirects") or b""
-        blocks = BlockingChange(*redirects)
-        paths = (it.removeprefix(target[:-1]) for it in self._names)
-        opened = [it for it in paths if blocks.opens_file(it, it)]
-        for path in (*opened, *blocks.opened_app_paths(f"{it}/" for it in proxies)):
-            if not setting_for(self._after, target + path[1:]):
-                # Passwords do not support wildcards, so use the folder above the first wildcard.
-                self._lost[_WILDCARD.sub("/", path)] = ""
-
-    def hazards(self, proxy_path: str) -> list[Hazard]:
-        host, source, target = self._new.host, shown_prefix(self._source), shown_prefix(self._target)
-        lost = sorted(it for it in self._lost if self._new.prefix or overlap(it, f"{proxy_path}/"))
-        commands = (f"`dws password set {shell_word(target + it[1:])} USER{self._lost[it]}`" for it in lost)
-        remedy = f"first run {' and '.join(islice(commands, NAMED_MAX))}"
-        hazards = (
-            exposure(
-                f"{host} would lose the passwords or blocking rules that {source} has for", remedy, lost
-            ),
-            exposure(
-                f"{host} would accept other passwords, those of {target}, for", "", sorted(self._changed)
-            ),
-        )
-        return [it for it in hazards if it.names]
+    def hazards(self) -> list[Hazard]:
+        """Return a hazard if the new folder has passwords that the domain has had, and has ended since."""
+        config, target = self._config, shown_prefix(self._target)
+        old, new = (_settings_around(config, it) for it in (self._source, self._target))
+        paths = sorted(f"/{it[0]}" for it in new.keys() - old if self._may_be_revoked(new[it], *it))
+        text = f"{self._new.host} would accept other passwords, those of {target}, for"
+        return [exposure(text, "", paths)] if paths else []
 
     def _may_replace(self, own: PasswordSetting, setting: PasswordSetting) -> bool:
         # If the old domain was removed, its passwords must not replace newer ones of the new target.
@@ -297,7 +250,7 @@ class _DomainMove:
         self.changes += _copies(self._config, setting, prefix)
         if not self._old.prefix:
             self.changes += _removals(setting)
-        self._after.passwords[prefix, previews] = setting
+        self._after = self._config.with_records(*self.changes)
 
     def _may_be_revoked(self, own: PasswordSetting, path: str, previews: bool) -> bool:
         """Return True if a password that only the new folder has may be a copy that has been replaced."""
@@ -315,27 +268,18 @@ def _set_at(setting: PasswordSetting) -> float:
     return max((it.set_at for it in setting.users.values()), default=0.0)
 
 
-def with_passwords(config: ClusterConfig, changes: Iterable[SitePassword]) -> ClusterConfig:
-    """Return a configuration in which the prefixes of some new passwords are protected too."""
-    added = {(it.prefix, it.previews): PasswordSetting(it.prefix) for it in changes if not it.removed_at}
-    return config.changed(passwords=added | config.passwords)
-
-
-def _guarded_paths(
-    config: ClusterConfig, root: str, files: _RuleFiles
-) -> dict[tuple[str, bool], PasswordSetting | None]:
-    """Map each protected path below `root`, and its `previews` flag, to its setting, or None for a file's."""
-    found = {(it, False): None for it in password_folders(files)} | config.passwords
-    keys = sorted(it for it in found if overlap(it[0], root))
+def _settings_around(config: ClusterConfig, root: str) -> dict[tuple[str, bool], PasswordSetting]:
+    """Return the settings in and above `root`, by their paths below it and their `previews` flags."""
+    keys = [it for it in config.password_scopes if overlap(it[0], root)]
     if root == ROOT:  # such a domain serves no customer's bucket, and no other domain's proxies
         keys = [it for it in keys if is_folder_prefix(it[0]) and not config.bucket(top_folder(it[0]))]
     # Every prefix at or above `root` maps to "". The longest is sorted last, so its setting wins.
-    return {(it[len(root) :], previews): found[it, previews] for it, previews in keys}
+    return {(it[len(root) :], previews): config.passwords[it, previews] for it, previews in keys}
 
 
-async def _served_rules(
-    client: ClientCalls, config: ClusterConfig, prefix: str, release: _RuleFiles | None = None
-) -> tuple[Iterable[str], dict[str, bytes | None]]:
+async def served_rules(
+    client: ClientCalls, config: ClusterConfig, prefix: str, release: RuleFiles | None = None
+) -> tuple[Collection[str], dict[str, bytes | None]]:
     """Return the file names below a prefix, and the content of its rule files (None if unreadable)."""
     if not prefix:
         return (), {}

@@ -1,20 +1,17 @@
-"""The validation, the storage and the review of a domain's rules and aliases."""
+"""The validation and the storage of a domain's rules and aliases."""
 
 import pytest
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Refused
-from dws.routing.review import rule_hazards
 from dws.routing.validation import RuleError, checked_domain
 from dws.tenancy.proxies import check_names_free, served_prefix
 from dws.tenancy.records import (
     Bucket,
     Domain,
     HostCertificate,
-    Proxy,
     ProxyUpstream,
     Rule,
-    SitePassword,
     view_of,
 )
 from dws.tenancy.records.domains import split_domain
@@ -131,87 +128,3 @@ def test_alias_is_served_with_its_certificate_and_belongs_to_one_domain():
 def test_view_of_a_rule_has_no_secret():
     rule = Rule(passwords={"ann": "secret"}, request_headers={"x-key": "secret"})
     assert "secret" not in str(view_of(shop(rule)))
-
-
-OTHER, WILDCARD = Domain("b.test", "/shop/"), Domain("*.shop.test", "/shop/")
-LOCK, HOOK = SitePassword("/shop/", "ann"), Rule(path="/hook", no_password=True)
-LIFTS, BYPASS, UPSTREAM = "lift or weaken", "their files at another", "their upstream at another"
-DENIAL, APPS = Rule(path="/admin/*", respond=403), Rule(path="/:app/*", methods=("GET",), proxy=("a:1",))
-API, API_GUARD = Rule(path="/api/*", proxy=("a:1",), strip_prefix=True), replace(OFFICE, path="/api/admin/*")
-POST_GUARD = replace(API_GUARD, methods=("POST",))
-GUARDED_APP = Domain("b.test", is_for_proxies=True, rules=(replace(OFFICE, path="/*"), Rule(proxy=("a:1",))))
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "others", "hazard"),
-    [
-        (shop(), shop(OFFICE), (), ""),
-        (shop(OFFICE), shop(replace(OFFICE, path="/*", allow=("10.1.0.0/16",))), (), ""),
-        (shop(OFFICE), shop(Rule(path="/admin/*", block=True)), (), ""),
-        (shop(Rule(rate_limit="1/s")), shop(Rule(rate_limit="9/s")), (), ""),
-        (shop(Rule(path="/a", **OK)), None, (), ""),
-        (shop(OFFICE), shop(), (), LIFTS),
-        (shop(OFFICE), None, (), LIFTS),
-        (shop(Rule(path="/a/*", respond=403)), shop(), (), LIFTS),
-        (shop(Rule(path="/a/*", respond=403)), shop(Rule(path="/a/*", block=True)), (), ""),
-        (shop(Rule(respond=503)), shop(), (), ""),
-        (shop(OFFICE), shop(replace(OFFICE, path="/admin/a/*")), (), LIFTS),
-        (shop(OFFICE), shop(replace(OFFICE, methods=("POST",))), (), LIFTS),
-        (shop(OFFICE), shop(replace(OFFICE, except_paths=("/admin/a",))), (), LIFTS),
-        (shop(OFFICE), shop(replace(OFFICE, allow=("10.0.0.0/8", "::/0"))), (), LIFTS),
-        (shop(Rule(deny=("10.0.0.0/8",))), shop(Rule(deny=("10.0.0.1",))), (), LIFTS),
-        (shop(Rule(forward_auth="a:1/auth?group=b")), shop(Rule(forward_auth="a:1/auth")), (), LIFTS),
-        (shop(), shop(HOOK), (LOCK,), "need no password"),
-        (shop(HOOK), shop(HOOK, OFFICE), (LOCK,), ""),
-        (shop(OFFICE, aliases=("www.shop.test",)), shop(OFFICE), (WILDCARD,), "another domain"),
-        (shop(OFFICE, aliases=("www.shop.test",)), shop(OFFICE), (), ""),
-        (shop(), shop(OFFICE), (Bucket("shop", public=True),), BYPASS),
-        (shop(), shop(replace(OFFICE, proxy=("a:1",))), (Bucket("shop", public=True),), ""),
-        (shop(), shop(OFFICE), (OTHER,), BYPASS),
-        (shop(), shop(OFFICE), (Domain("b.test", "/shop/admin/a/"),), BYPASS),
-        (shop(), shop(OFFICE), (replace(OTHER, rules=(OFFICE,)),), ""),
-        (shop(), shop(OFFICE), (Domain("b.test", "/shop/open/"),), ""),
-        (None, shop(), (replace(OTHER, rules=(OFFICE,)),), BYPASS),
-        (shop(OFFICE), shop(OFFICE, hsts_s=1), (OTHER,), ""),
-        (shop(OFFICE), shop(OFFICE, prefix="/shop/admin/"), (), BYPASS),
-        (shop(OFFICE), shop(OFFICE, prefix="/shop/admin/a/"), (), BYPASS),
-        (shop(OFFICE), shop(OFFICE, prefix="/shop/v2/"), (), ""),
-        (None, shop(), (replace(OTHER, rules=(DENIAL,)),), BYPASS),
-        (shop(DENIAL, APPS), shop(APPS, DENIAL), (), LIFTS),
-        (shop(APPS, DENIAL), shop(replace(APPS, proxy=("b:1",)), DENIAL), (), ""),
-        (shop(DENIAL), shop(API, DENIAL), (), ""),
-        (shop(DENIAL), shop(Rule(respond=503)), (), LIFTS),
-        (shop(DENIAL), shop(Rule(respond=503), DENIAL), (), ""),
-        (shop(Rule(respond=404)), shop(API, Rule(respond=404)), (), ""),
-        (shop(API_GUARD, API), shop(API_GUARD, replace(API, path="/v2/*")), (), UPSTREAM),
-        (shop(API_GUARD, API), shop(API_GUARD, API, replace(API, path="/a/*", proxy=("a:1/admin",))), (),
-         UPSTREAM),
-        (shop(API_GUARD, API), shop(API_GUARD, replace(API, timeout="9s")), (), ""),
-        (shop(POST_GUARD, API), shop(POST_GUARD, replace(API, path="/v2/*")), (), UPSTREAM),
-        (None, shop(API), (GUARDED_APP,), UPSTREAM),
-        (None, shop(API), (GUARDED_APP, LOCK), ""),
-        (None, shop(replace(API, proxy=("b:1",))), (GUARDED_APP,), ""),
-        (shop(API), shop(API, hsts_s=1), (GUARDED_APP,), ""),
-        (shop(), shop(listings=True), (), "names of the files"),
-        (shop(), shop(listings=True), (LOCK,), ""),
-        (None, shop(listings=True), (), ""),
-    ],
-)  # fmt: skip
-def test_review_finds_only_the_changes_that_expose_something(old, new, others, hazard):
-    def stored(*records):
-        return (checked(it) if isinstance(it, Domain) else it for it in records if it)
-
-    before, after = (config_of(PRIVATE, *stored(*others, it)) for it in (old, new))
-    found = [it.text for it in rule_hazards(before, after, SHOP.host)]
-    assert len(found) == bool(hazard) and all(hazard in it for it in found)
-
-
-@pytest.mark.parametrize("prefix", ["", "/other/"])
-@pytest.mark.parametrize(
-    "upstream", [ProxyUpstream("http://localhost:1", group="east"), ProxyUpstream("http://127.0.0.1:1")]
-)
-def test_guarded_upstream_is_recognized_in_a_group_behind_a_site_and_by_another_name(upstream, prefix):
-    guarded = Domain("a.test", is_for_proxies=True, rules=(Rule(allow=("10.0.0.0/8",), proxy=(":1",)),))
-    before = config_of(guarded, Domain("b.test", prefix, is_for_proxies=not prefix))
-    [hazard] = rule_hazards(before, before.with_records(Proxy("b.test", upstreams=(upstream,))), "b.test")
-    assert hazard.names == ["a.test/* (at b.test/)"]

@@ -4,11 +4,9 @@ from itertools import product
 
 import pytest
 
-from dws.routing.review import first_password_hazards, rule_hazards
 from dws.routing.validation import RuleError, checked_rules
-from dws.tenancy.records import AccessKey, Domain, Rule, SitePassword
-from tests.routing.test_matcher import ACTIONS, HOST, LOGIN, METHODS, SITE, SPELLINGS, Shop, shop_with
-from tests.tenancy.test_config import config_of
+from dws.tenancy.records import Domain, Rule, SitePassword
+from tests.routing.test_matcher import ACTIONS, HOST, LOGIN, METHODS, SPELLINGS, Shop, shop_with
 from tests.tenancy.test_password_hashes import HTPASSWD
 
 ANN, HOOK = Rule(passwords={"ann": HTPASSWD}), Rule(path="/hook/*", no_password=True)
@@ -107,36 +105,6 @@ def test_password_of_a_rule_replaces_that_of_a_file_but_not_that_of_the_command(
 def test_password_rule_that_cannot_work_is_refused(rules, cause):
     with pytest.raises(RuleError, match=cause):
         checked_rules(rules)
-
-
-ADMIN = Rule(path="/hook/admin/*", passwords={"bob": HTPASSWD})
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "records", "options"),
-    [
-        ([ANN], [HOOK, ANN], [], ["allow_public"]),
-        ([], [HOOK], [], ["allow_public"]),  # the site's files may have a password
-        ([ADMIN, HOOK], [HOOK, ADMIN], [], ["allow_public"]),
-        ([ADMIN, ANN], [ANN], [], ["allow_public"]),
-        ([HOOK, ANN], [ADMIN, HOOK, ANN], [], []),
-        ([HOOK, ANN], [Rule(path="/hook/a", no_password=True), Rule(passwords=ADMIN.passwords)], [], []),
-        ([], [ANN], [SitePassword("/shop/team/", "bob")], ["allow_losses"]),
-        ([], [ANN], [SitePassword("/shop/", "ann")], []),
-    ],
-)
-def test_change_of_password_rules_is_reviewed(old, new, records, options):
-    before, after = (
-        config_of(SITE[0], Domain(HOST, "/shop/", rules=tuple(it)), *records) for it in (old, new)
-    )
-    assert [it.option for it in rule_hazards(before, after, HOST)] == options
-
-
-def test_first_password_is_a_hazard_only_if_a_key_may_have_made_a_hole_in_it():
-    key = AccessKey("ci", "id", domains=("*.test",))
-    assert not first_password_hazards(config_of(domain(HOOK)), "/shop/", "ann")
-    [hazard] = first_password_hazards(config_of(domain(HOOK), key), "/shop/", "ann")
-    assert hazard.names == [f"{HOST}/hook/*"]
 
 
 def test_password_covers_the_proxy_of_a_domain_that_redirects_everything_else():

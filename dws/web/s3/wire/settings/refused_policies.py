@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from dws.access.path_patterns import chunks_overlap, matches_wildcards
+from dws.access.path_patterns import common_pattern, matches_wildcards
 from dws.access.public_access import PublicAccess
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.json_documents import parse_object
@@ -138,10 +138,8 @@ def without_denied(access: PublicAccess, denial: Statement, bucket: str) -> Publ
     # In MinIO, s3:GetObjectVersion includes s3:GetObject, and the resource `b/a` includes the key `a/`.
     if denies(GET) or denies(f"{GET}Version"):
         folders = [f"{it}/" for it in resources if "/" in it and "*" not in it]
-        for denied in (it.split("*") for it in resources + folders):
-            readable = tuple(
-                it for it in readable if not chunks_overlap(denied, f"{ARN}{bucket}/{it}".split("*"))
-            )
+        for denied in resources + folders:
+            readable = tuple(it for it in readable if not common_pattern(denied, f"{ARN}{bucket}/{it}"))
     return PublicAccess.of(readable, () if denies(LIST) else access.listable)
 
 

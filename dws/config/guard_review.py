@@ -1,0 +1,288 @@
+"""The review of what a whole plan does to guards. docs/guides/who-can-read.md has its rules.
+
+The plan is first judged by the patterns of its guards, which needs no files. Only if that finds something are
+the folders read, because a rule file may supply the missing guard, or no file may be concerned.
+"""
+
+import socket
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from dws.access.basic_auth import url_paths_of
+from dws.access.path_patterns import Pattern, matches_wildcards
+from dws.access.visibility import is_listable
+from dws.config.change import REMOVE, Change
+from dws.config.marks import mark_path, mark_prefix
+from dws.config.tables import WHOLE_BUCKET
+from dws.errors import ErrorReason
+from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, exposure
+from dws.primitives.printable import shell_word
+from dws.protocol.names import folders_above
+from dws.routing.actions import Forward
+from dws.routing.shared_upstreams import Pair, open_doors, pairs_by_port, share_upstream
+from dws.routing.survey import Place, Survey, closures, losses, open_way
+from dws.sdk.calls import ClientCalls
+from dws.sdk.password_review import RuleFiles, served_rules
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix, shown_prefix
+from dws.tenancy.records import ROOT, Bucket, Domain, Rule, SitePassword
+from dws.tenancy.upstreams import parse_upstream
+
+
+class Findings(NamedTuple):
+    """What a plan does to guards.
+
+    Attributes:
+        closed: The places that are open although a guard covers them elsewhere, each with that guard.
+        lost: The places that lose their last guard, each with True if it leads to files.
+    """
+
+    closed: dict[Place, str]
+    lost: dict[Place, bool]
+    hazards: list[Hazard]
+
+
+class GuardReview:
+    """The review of some `changes`, which lead from one configuration to another."""
+
+    def __init__(
+        self, client: ClientCalls, before: ClusterConfig, after: ClusterConfig, changes: Iterable[Change]
+    ) -> None:
+        self._client, self._before, self._after = client, before, after
+        self._changes = [it for it in changes if _affects_guards(it)]
+        self._hosts = {it.host for it in self._changes if it.host}
+        # Ending all passwords of a folder is the very purpose of the command that does it.
+        ended = (it.new for it in self._changes if it.is_reviewed and isinstance(it.new, SitePassword))
+        self._guarded = before.with_records(*ended, *self._returning_domains())
+        """The configuration whose guards must not be lost."""
+        domains = (it.domains.get(host) for it in (self._guarded, after) for host in self._hosts)
+        self._roots = {password_prefix(it, "") for it in domains if it}
+        self._roots |= {_root_of(it.new) for it in self._changes if not it.host}
+        self._apps: list[str] = []
+        self._files: dict[str, bytes | None] = {}
+        self._pairs: list[list[Pair]] = []
+
+    async def findings(self, deployed: str = "", release: RuleFiles | None = None) -> Findings:
+        """Return the findings. A deploy will publish the files of `release` in the folder `deployed`."""
+        if not self._changes:
+            return Findings({}, {}, [])
+        offload, self._apps = self._client.internal.runner.offload, await self._client.internal.app_paths("")
+        self._pairs = await offload(self._shared_upstreams)
+        found = await offload(self._compare)
+        folders = {self._folder_of(it) for it in (*found.closed, *found.lost)} | self._with_guard_files()
+        names: dict[str, Collection[str]] = {}
+        for folder in filter(is_folder_prefix, folders):
+            listed, files = await served_rules(
+                self._client, self._after, folder, release if folder == deployed else None
+            )
+            # A folder that is empty, or that cannot be read completely, is judged by the patterns alone.
+            if listed and None not in files.values():
+                names[folder] = listed
+            self._files |= files
+        return await offload(self._compare, names) if folders else found
+
+    def _returning_domains(self) -> Iterator[Domain]:
+        """Yield the removed domains whose name, or whose unserved folder, a new domain takes."""
+        before = self._before
+        new = [it for it in map(self._after.domains.get, self._hosts - before.domains.keys()) if it]
+        names, folders = {name for it in new for name in it.names}, {it.prefix for it in new if it.prefix}
+        for old in before.pages_of(Domain).values() if new else ():
+            is_back = old.host in names or (old.prefix in folders and not before.host_serving(old.prefix))
+            bucket = before.buckets.get(top_folder(old.prefix), Bucket(""))
+            may_have_guards = old.is_guarded or (old.host in names and not bucket.removed_at)
+            if is_back and may_have_guards and old.removed_at > bucket.name_reused_at:
+                yield replace(old, removed_at=0.0)
+
+    def _shared_upstreams(self) -> list[list[Pair]]:
+        """Return the proxies that share an upstream: before the change, after it, and across it."""
+        survey = Survey(self._after)
+        hosts = self._hosts | {it.host for root in self._roots for it in survey.domains_around(root)}
+        states = (self._before, self._before), (self._after, self._after), (self._guarded, self._after)
+        candidates = [pairs_by_port(*it, hosts) for it in states]
+        # A domain may lead to its own upstream in two ways, but a new way must not drop a guard.
+        candidates[1] = [(own, door) for own, door in candidates[1] if own.host != door.host]
+        owners = ((state[0], pair) for state, pairs in zip(states, candidates, strict=True) for pair in pairs)
+        guarded = (
+            pair for config, pair in owners if config.passwords or config.domains[pair[0].host].is_guarded
+        )
+        unsure = (it for it in guarded if not share_upstream(it, {}))
+        names = {parse_upstream(each.url).host for pair in unsure for it in pair for each in it.upstreams}
+        addresses = {it: _resolved(it) for it in names}
+        return [[it for it in pairs if share_upstream(it, addresses)] for pairs in candidates]
+
+    def _with_guard_files(self) -> set[str]:
+        """Return the folders whose rule files matter although the patterns have shown nothing."""
+        exempting = (it.new for it in self._changes if isinstance(it.new, Domain) and _exempts_more(it))
+        sharing = (self._after.domains[own.host] for own, _ in self._pairs[1])
+        both = [(self._guarded.domains.get(it), self._after.domains.get(it)) for it in self._hosts]
+        added = (new.prefix[:-1] for old, new in both if new and not (old and old.prefix == new.prefix))
+        outer = filter(self._after.host_serving, {it for prefix in added for it in folders_above(prefix)})
+        moved = (it for old, new in both if old and new and old.prefix != new.prefix for it in (old, new))
+        return {it.prefix for it in (*exempting, *sharing, *moved) if it.prefix} | set(outer)
+
+    def _folder_of(self, place: Place) -> str:
+        if domain := place.host and self._after.domain_of(place.host):
+            return password_prefix(domain, "")
+        top = top_folder(place.pattern)
+        return f"/{top}/" if "*" not in top and place.pattern.count("/") > 1 else ROOT
+
+    def _compare(self, names: Mapping[str, Collection[str]] = {}) -> Findings:
+        """Compare the configurations. `names` has all files of those folders that were read."""
+        # A file that cannot be read may have had a guard, but nothing may rely on it.
+        readable = {name: data for name, data in self._files.items() if data is not None}
+        states = (self._before, readable), (self._guarded, self._files), (self._after, readable)
+        before, guarded, after = surveys = [Survey(*it, self._apps) for it in states]
+
+        def is_real(place: Place, find: Callable[[Iterable[Place]], object]) -> bool:
+            if (listed := names.get(self._folder_of(place))) is None:
+                return True
+            paths = (it[len(after.readers.table(place.host).root) :] for it in listed)
+            return any(find([Place(place.host, it)]) for it in paths if _covers(place, it))
+
+        def closed_at(places: Iterable[Place]) -> dict[Place, str]:
+            return closures(before.readers, after.readers, places)
+
+        def lost_at(places: Iterable[Place]) -> dict[Place, bool]:
+            found = losses(guarded.readers, after.readers, places)
+            return {it: type(way.action) is not Forward for it, way in found.items()}
+
+        # A password of a folder holds at every address, so it closes none.
+        patterns = after.guarded_patterns(self._roots, with_passwords=False)
+        closed = closed_at({it for pattern in patterns for it in after.places(pattern)})
+        closed = {it: reason for it, reason in closed.items() if is_real(it, closed_at)}
+        patterns = guarded.guarded_patterns(self._roots)
+        lost = lost_at({it for pattern in patterns for each in surveys[1:] for it in each.places(pattern)})
+        lost = {it: is_file for it, is_file in lost.items() if not is_file or is_real(it, lost_at)}
+
+        known, doors, moved = (
+            dict(open_doors(*states, pairs))
+            for states, pairs in zip(
+                ((before, before), (after, after), (guarded, after)), self._pairs, strict=True
+            )
+        )
+        closed |= {it: f"{source} guards its upstream" for it, source in doors.items() if it not in known}
+        lost |= dict.fromkeys(moved.keys() - doors.keys() - known.keys(), False)
+        hazards = [*self._lifted_passwords(after), *self._new_listings(after), *self._second_passwords()]
+        return Findings(closed, lost, [*self._closing(closed), *self._losing(lost), *hazards])
+
+    def _closing(self, closed: dict[Place, str]) -> Iterator[Hazard]:
+        if not closed:
+            return
+        place = min(closed)
+        mark = f'add the rule {{ path = "{mark_path(place)}", public = true }} to {place.host}'
+        if not place.host:
+            bucket, prefix = mark_prefix(self._after, place)
+            mark = f'add "{prefix or WHOLE_BUCKET}" to `public_despite_guards` of the bucket {bucket}'
+        source = closed[place].partition(" guards ")[0]
+        text = f"{source} guards what these addresses would offer without a guard"
+        remedy = "give them a guard too" if place.host else "make the folder private"
+        # A file says everything itself, so no flag adds a mark to it.
+        if any(it.mark for it in self._changes):
+            yield Hazard(ErrorReason.EXPOSURE, text, _shown(closed), f"{remedy}, or {mark}")
+        else:
+            yield Hazard(ErrorReason.EXPOSURE, text, _shown(closed), remedy, ALLOW_PUBLIC)
+
+    def _losing(self, lost: Collection[Place]) -> Iterator[Hazard]:
+        if not lost:
+            return
+        place, remedy = min(lost), "keep their guards"
+        old, new = (it.domains.get(place.host) for it in (self._guarded, self._after))
+        if any(isinstance(it.new, SitePassword) and it.action == REMOVE for it in self._changes):
+            remedy = "add another user first"
+        elif old and new and old.prefix != new.prefix:
+            folder = password_prefix(new, Pattern(place.pattern).folder)
+            remedy = f"first guard them, as with `dws password set {shell_word(shown_prefix(folder))} USER`"
+        yield exposure(
+            "anyone could read these paths, which would lose their last guard", remedy, _shown(lost)
+        )
+
+    def _lifted_passwords(self, after: Survey) -> Iterator[Hazard]:
+        """Yield a hazard if an exemption lifts all of a password, or a key's exemption a part of it."""
+        records = (it.new for it in self._changes if isinstance(it.new, SitePassword))
+        prefixes = {it.prefix for it in records if not (it.removed_at or it.previews)}
+        places = (it for prefix in prefixes for it in after.places(f"{prefix}*"))
+        if lifted := [it for it in places if open_way(after.readers, it)]:
+            text = (
+                "the password would not protect these paths, because a rule with `no_password` exempts them"
+            )
+            yield Hazard(ErrorReason.NO_EFFECT, text, _shown(lifted), "first narrow or remove that rule")
+        # An admin knows its own exemptions, but not those that a key has added.
+        keys = [it for it in self._after.keys.values() if it.domains] if prefixes else []
+        exempt = [
+            f"{it.host}{rule.path}" for prefix in prefixes if (prefix, False) not in self._before.passwords
+            for it in after.domains_around(prefix) if any(key.may_apply(it.host) for key in keys)
+            for rule in it.rules if rule.no_password and _prefix_of(it, rule).startswith(prefix)
+        ]  # fmt: skip
+        if exempt and not lifted:
+            text = "the password would not cover these paths, which an access key may have exempted"
+            yield exposure(text, "first remove their `no_password` rules", exempt)
+
+    def _new_listings(self, after: Survey) -> Iterator[Hazard]:
+        for old, new in ((it.old, it.new) for it in self._changes if isinstance(it.old, Domain)):
+            if old.prefix and new.listings and not (old.listings or is_listable(self._after, new.prefix)):
+                if not after.readers.way(new.host, "/").guards:
+                    text = f"listings would show everyone the names of the files in {new.prefix}"
+                    yield exposure(text, "first protect the domain with a password or a rule")
+
+    def _second_passwords(self) -> Iterator[Hazard]:
+        """Yield a hazard if a rule and `dws password` begin to ask for different users at the same path."""
+
+        def conflicts(config: ClusterConfig) -> set[str]:
+            survey = Survey(config)
+            return {
+                f"{it.host}{rule.path}" for root in self._roots for it in survey.domains_around(root)
+                for rule in it.rules if rule.passwords
+                for (prefix, previews), setting in config.passwords.items() if not previews
+                if overlap(prefix, _prefix_of(it, rule)) and setting.users.keys().isdisjoint(rule.passwords)
+            }  # fmt: skip
+
+        text = "visitors cannot send both the password of these rules and that of `dws password`"
+        if self._after.passwords and (paths := sorted(conflicts(self._after) - conflicts(self._before))):
+            yield Hazard(ErrorReason.OUTAGE, text, paths, "keep one of the two", ALLOW_LOSSES)
+
+
+def _affects_guards(change: Change) -> bool:
+    if isinstance(new := change.new, Bucket):
+        marks = (change.old or new).public_despite_guards
+        return change.opens_bucket or marks != new.public_despite_guards
+    return change.has_effect and (bool(change.host) or isinstance(new, SitePassword))
+
+
+def _root_of(record: Bucket | SitePassword) -> str:
+    if isinstance(record, SitePassword):
+        return record.prefix
+    return ROOT if record.name == ROOT else f"/{record.name}/"
+
+
+def _exempts_more(change: Change) -> bool:
+    return any(
+        it.no_password and it not in (change.old.rules if change.old else ()) for it in change.new.rules
+    )
+
+
+def _prefix_of(domain: Domain, rule: Rule) -> str:
+    return password_prefix(domain, Pattern(rule.path).folder)
+
+
+def _covers(place: Place, path: str) -> bool:
+    """Return True if a guard with the pattern of a place may cover the file that has a path there."""
+    return any(
+        matches_wildcards(place.pattern.lower(), it.lower() + end)
+        for it in url_paths_of(path)
+        for end in ("", "/")
+    )
+
+
+def _shown(places: Collection[Place]) -> Sequence[str]:
+    """Return the names of some places, without a path whose contents are among them."""
+    return sorted(str(it) for it in places if Place(it.host, f"{it.pattern.rstrip('/')}/*") not in places)
+
+
+def _resolved(host: str) -> list[str]:
+    """Return the addresses of a host name. A name that only the cluster's hosts know has none here."""
+    try:
+        return [str(it[4][0]) for it in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+    except (OSError, UnicodeError):
+        return []

@@ -1,0 +1,167 @@
+"""Compares two configurations, for the addresses that a change would close and the guards that it would lose.
+
+Serving keeps guarded files from strangers by itself, so this review only has to notice what its author did
+not intend. It asks `Readers` about one sample of each guard's pattern at each address. There is no I/O.
+
+A *pattern* here has only `*`, which stands for any text.
+"""
+
+import re
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cached_property
+from typing import Final, NamedTuple
+from urllib.parse import unquote
+
+from dws.access.exposure import is_redirects_file
+from dws.access.password_lines import password_folders
+from dws.access.path_patterns import common_pattern
+from dws.access.public_access import PublicAccess
+from dws.access.site_rules import Rules
+from dws.protocol.addresses import url_path
+from dws.protocol.names import folders_above
+from dws.routing.actions import Forward
+from dws.routing.readers import Readers, Way
+from dws.routing.withholding import HIDDEN_FILE, is_marked
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.passwords import overlap, password_prefix
+from dws.tenancy.records import Domain
+
+_PLACEHOLDER: Final = re.compile(r"(?<=/):[\w-]+")
+
+
+class Place(NamedTuple):
+    """The URLs that match a pattern at one address. The `host` of a gateway's own address is ""."""
+
+    host: str
+    pattern: str
+
+    @property
+    def sample(self) -> str:
+        return self.pattern.replace("*", "-")
+
+    def __str__(self) -> str:
+        return self.host + self.pattern if self.host else f"{self.pattern} at the gateway's own address"
+
+
+def patterns_of(path: str) -> list[str]:
+    """Return the patterns of a rule's path, and of everything below it."""
+    pattern = unquote(_PLACEHOLDER.sub("*", path))
+    return [pattern] if pattern.endswith("*") else [pattern, f"{pattern.rstrip('/')}/*"]
+
+
+class Survey:
+    """The guards of one state. The arguments are those of `Readers`."""
+
+    def __init__(
+        self, config: ClusterConfig, files: Mapping[str, bytes | None] = {}, apps: Collection[str] = ()
+    ) -> None:
+        self.readers = Readers(config, files, apps)
+        self._folders = password_folders(files)
+        redirects = (
+            (name.rpartition("/")[0], it) for name, it in files.items() if it and is_redirects_file(name)
+        )
+        self._refused = [site + path for site, it in redirects for _, path in Rules.parse(it).denials]
+
+    def guarded_patterns(self, roots: Collection[str], *, with_passwords: bool = True) -> set[str]:
+        """Return the patterns of the page names that the guards in and around some folders cover."""
+        patterns = {f"{it}*" for root in roots for it in self._protected_around(root) if with_passwords}
+        patterns.update(each for it in self._refused for each in patterns_of(url_path(it)))
+        for domain in {it.host: it for root in roots for it in self.domains_around(root)}.values():
+            patterns.update(password_prefix(domain, "")[:-1] + it for it in self.rule_patterns(domain))
+        return patterns
+
+    def places(self, pattern: str) -> Iterator[Place]:
+        """Yield the places of a pattern of page names, including those of inner domains and of a policy."""
+        start, top = pattern.partition("*")[0], top_folder(pattern)
+        policy = PublicAccess.of_policy(self.readers.config.buckets.get(top, DEFAULTS)).resources
+        parts = [f"{it}*" for it in _within(self._roots, start)] + [f"/{top}/{it}" for it in policy]
+        for each in filter(None, {pattern, *(common_pattern(pattern, it) for it in parts)}):
+            yield from map(Place._make, self.readers.addresses(each))
+
+    def domain_patterns(self, domain: Domain) -> list[str]:
+        """Return the patterns of the paths that a domain's rules or any passwords guard."""
+        root = password_prefix(domain, "")
+        return self.rule_patterns(domain) + [f"/{it[len(root) :]}*" for it in self._protected_around(root)]
+
+    @staticmethod
+    def rule_patterns(domain: Domain) -> list[str]:
+        return [each for it in domain.rules if it.restricts or it.refuses for each in patterns_of(it.path)]
+
+    def _protected_around(self, root: str) -> list[str]:
+        """Return the folders with a password in or above a folder."""
+        above = (it for it in folders_above(root) if (it, False) in self.readers.config.passwords)
+        of_files = (it for it in self._folders if overlap(it, root))
+        return [*above, *_within(self._protected, root), *of_files]
+
+    def domains_around(self, root: str) -> Iterator[Domain]:
+        """Yield the domains whose folders contain a folder, or lie in it."""
+        for each in {*folders_above(root), *_within(self._roots, root)}:
+            yield from self.readers.domains_by_root.get(each, ())
+
+    @cached_property
+    def _roots(self) -> list[str]:
+        return sorted(self.readers.domains_by_root)
+
+    @cached_property
+    def _protected(self) -> list[str]:
+        return [prefix for prefix, previews in self.readers.config.password_scopes if not previews]
+
+
+def _within(ordered: list[str], start: str) -> list[str]:
+    """Return the items of a sorted list that begin with `start`."""
+    return ordered[bisect_left(ordered, start) : bisect_left(ordered, start + chr(0x10FFFF))]
+
+
+def closures(before: Readers, after: Readers, places: Iterable[Place]) -> dict[Place, str]:
+    """Return the places at which a change makes an address withhold guarded files, each with the reason."""
+    found = {}
+    for place in places:
+        reason = _withheld(after, place)
+        if reason and not (_exists(before, place.host) and _withheld(before, place)):
+            found[place] = reason
+    return found
+
+
+def _withheld(readers: Readers, place: Place) -> str:
+    way = readers.way(place.host, place.sample, has_file=True, is_named=False)
+    return "" if way.is_private or way.withheld == HIDDEN_FILE else way.withheld
+
+
+def losses(before: Readers, after: Readers, places: Iterable[Place]) -> dict[Place, Way]:
+    """Return the places at which anyone could read what only a guard has admitted to, and what they get."""
+    found = {}
+    for place in (it for it in places if _exists(after, it.host)):
+        rules = before.table(place.host).rules.all
+        for method in sorted({"GET", "POST"}.union(*(it.rule.methods for it in rules))):
+            if (way := open_way(after, place, method)) and _was_guarded(before, after, way, method):
+                found[place] = way
+                break
+    return found
+
+
+def open_way(readers: Readers, place: Place, method: str = "GET") -> Way | None:
+    """Return the way at which anyone gets a backend or else a file, unless a mark says that this is meant."""
+    way = readers.way(place.host, place.sample, method)
+    if type(way.action) is not Forward:
+        if method != "GET":
+            return None
+        way = readers.way(place.host, place.sample, has_file=True, is_named=False)
+    table, is_served = readers.table(place.host), type(way.action) is Forward or way.is_of_file
+    return way if is_served and way.is_open and not is_marked(table, table.root + way.path) else None
+
+
+def _was_guarded(before: Readers, after: Readers, way: Way, method: str) -> bool:
+    is_backend, table = type(way.action) is Forward, after.table(way.host)
+    old = before.table(way.host).domain
+    if (old and old.host) == (table.domain and table.domain.host):
+        earlier = before.way(way.host, way.path, method, has_file=not is_backend)
+        # The guard of a proxy that is gone was not meant for the files that the proxy has hidden.
+        if earlier.guards and (is_backend or earlier.is_of_file):
+            return True
+    name = table.root + way.path
+    return not is_backend and bool(before.guards(name)) and not before.is_open(name)
+
+
+def _exists(readers: Readers, host: str) -> bool:
+    return not host or readers.config.domain_of(host) is not None
