@@ -35,6 +35,7 @@ from dws.web.base.settings import ProcessSettings
 from dws.web.base.sites.site_files import SiteFiles
 from dws.web.base.sites.snapshots import Snapshots
 from dws.web.base.transfers.download import LocalFiles
+from dws.web.base.transfers.rechecks import Rechecks
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S, Transfers
 from dws.web.base.uptime import UptimeCheck
 from dws.web.base.verdicts import Streak
@@ -144,6 +145,7 @@ class ClusterLink:
         self.lookups = LookupBatcher(self.calls, self.balancer)
         self.lease = LeaseKeeper(self.calls, self.balancer)
         self.watch = ConfigWatch(self.calls, self.balancer, self.lookups, has_keys=keyring is not None)
+        self.rechecks = Rechecks(self.watch)
         self.cache = Cache(settings.cache_bytes)
         self._local_files = LocalFiles(self.calls.data_directory)
         self.fetcher = PageFetcher(self.runner, self.cache)
@@ -172,6 +174,7 @@ class ClusterLink:
 
     def close(self) -> None:
         self._poll_timer.cancel()
+        self.rechecks.close()
         self.snapshots.close()
         self.uptime.close()
         self.balancers.close()

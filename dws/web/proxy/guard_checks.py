@@ -8,7 +8,7 @@ checked still work. Those of other addresses must not, or the cache would confir
 """
 
 import os
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from math import ceil
 from time import monotonic
 from typing import Final
@@ -17,7 +17,7 @@ from blake3 import blake3
 
 from dws.access.basic_auth import NEEDS_PASSWORD, AuthRule, credentials_of
 from dws.access.password_settings import Password, Protection
-from dws.access.visitors import Address, RateLimiter, parse_rate
+from dws.access.visitors import UNKNOWN_ADDRESS, Address, RateLimiter, parse_rate
 from dws.errors import TryAgain
 from dws.primitives.cache import Cache
 from dws.routing.guards import Block, Guard, Token
@@ -29,6 +29,7 @@ from dws.tenancy.records import SitePassword
 from dws.web.base.auth.permission import Permission, authorization
 from dws.web.base.transfers.resources import FairThreads
 from dws.web.proxy.proxies import Proxies
+from dws.web.proxy.visitor import asked_uris
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import HttpError
@@ -56,22 +57,29 @@ class GuardChecks:
         self._rates = RateLimiter()
 
     async def check(
-        self, request: Exchange, guards: Sequence[Guard], host: str = "", copied: Collection[str] = ()
-    ) -> dict[str, str]:
+        self, request: Exchange, guards: Sequence[Guard], host: str = "", copied: Collection[str] = (),
+        sent: Callable[[], Iterable[str]] = tuple, passwords: Callable[[], Iterable[Protection]] = tuple,
+    ) -> dict[str, str]:  # fmt: skip
         """Raise HttpError unless the request passes all guards. Return the headers that logins have set.
 
-        `copied` are the names of the headers that any login of the domain may set.
+        A request that is checked again counts towards no rate limit, and no login service is asked twice:
+        the cookies with which a service renews a session could no longer reach the browser.
+
+        Args:
+            copied: The names of the headers that any login of the domain may set.
+            sent: Returns the URL paths of what the request would get, which a login service must admit too.
+            passwords: Returns the passwords that the request may have without needing them.
         """
         vouched: dict[str, str] = {}
         address = self._proxies.address(request.connection.host, request.known)
         for guard in guards:
             if type(guard) is AddressList:
-                if not admits(guard, address):
-                    reason = f"{guard.source} does not admit the address {address.text}"
-                    raise HttpError(403, f"the address {address.text} may not use this URL", reason=reason)
+                self._check_addresses(request, guard, address)
                 # Otherwise any web page could read the response through an admitted visitor's browser.
                 request.is_origin_refused |= guard.allowed is not None
             elif type(guard) is RateLimit:
+                if request.is_rechecked:
+                    continue
                 if wait_s := self._rates.take(guard.name, address.subscriber, guard.rate, monotonic()):
                     reason, retry = f"{guard.source} allows {guard.text}", ("retry-after", str(ceil(wait_s)))
                     raise HttpError(429, "too many requests; retry later", (retry,), reason=reason)
@@ -79,11 +87,17 @@ class GuardChecks:
                 self._permission.check_withheld(request, guard.withheld)
             elif type(guard) is Token:
                 self._permission.check_read(request, guard.names, host, guard.listed)
+                request.user = request.user or request.key
             elif type(guard) is Password:
-                await self._passwords.check(guard.protection, authorization(request), address)
+                await self._passwords.check(guard.protection, fields := authorization(request), address)
+                request.user, request.hides_authorization = credentials_of(fields).partition(":")[0], True
             elif type(guard) is Login:
-                hides = self._permission.has_token(request) or any(type(it) is Password for it in guards)
-                vouched |= await self._relays.ask(request, guard, copied, hides_credentials=hides)
+                if request.is_rechecked and guard.url in request.logins:
+                    continue
+                await self.hide_credentials(request, passwords)
+                for uri in asked_uris(request, sent()):
+                    vouched |= await self._relays.ask(request, guard, uri, copied)
+                request.logins += (guard.url,)
             else:
                 assert isinstance(guard, Block)
                 reason = f"the upstream could read the path as {guard.path}, which {guard.source} blocks"
@@ -91,12 +105,33 @@ class GuardChecks:
                 raise HttpError(guard.status, "this URL is not available", reason=reason)
         return vouched
 
+    async def hide_credentials(
+        self, request: Exchange, passwords: Callable[[], Iterable[Protection]]
+    ) -> None:
+        """Keep a request's Authorization header from other servers if it has a token or one of `passwords`.
 
-def is_meant_for(protection: Protection, request: Exchange) -> bool:
-    """Return True if a request's Authorization header is an answer to this password."""
-    if isinstance(protection, AuthRule):
-        return protection.refusal(authorization(request)) is None
-    return credentials_of(authorization(request)).partition(":")[0] in protection.users
+        Such a server may be a customer's, and the credential may open other sites.
+        """
+        if request.hides_authorization or self._permission.has_token(request):
+            request.hides_authorization = True
+            return
+        address = self._proxies.address(request.connection.host, request.known)
+        for field in filter(lambda it: credentials_of([it]), authorization(request)):
+            for protection in passwords():
+                if await self._passwords.may_be_right(protection, field, address):
+                    request.hides_authorization = True
+                    return
+
+    def _check_addresses(self, request: Exchange, guard: AddressList, own: Address) -> None:
+        if not admits(guard, own):
+            reason = f"{guard.source} does not admit the address {own.text}"
+            raise HttpError(403, f"the address {own.text} may not use this URL", reason=reason)
+        for named in self._proxies.named(request.connection.host, request.known):
+            if not (admits(guard, named) or (named is UNKNOWN_ADDRESS and guard.allowed is None)):
+                reason = (
+                    f"{guard.source} does not admit the address {named.text}, for which {own.text} forwards"
+                )
+                raise HttpError(403, f"the address {named.text} may not use this URL", reason=reason)
 
 
 class PasswordChecks:
@@ -119,6 +154,16 @@ class PasswordChecks:
                 raise HttpError(*NEEDS_PASSWORD, reason=_reason(authorization))
         except TryAgain as error:
             raise HttpError(429, str(error), (("retry-after", f"{GUESSES.interval_s:.0f}"),)) from None
+
+    async def may_be_right(self, protection: Protection, field: str, address: Address) -> bool:
+        """Return False if an Authorization header certainly does not have this password."""
+        if isinstance(protection, AuthRule):
+            return protection.refusal([field]) is None
+        try:
+            is_user = credentials_of([field]).partition(":")[0] in protection.users
+            return is_user and await self._accepts(protection, [field], address.subscriber)
+        except TryAgain:
+            return True
 
     async def _accepts(self, protection: Protection, authorization: Sequence[str], visitor: int) -> bool:
         if not (credentials := credentials_of(authorization)):

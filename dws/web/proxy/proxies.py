@@ -44,7 +44,7 @@ from dws.web.proxy.translate import (
     names_visitor,
     placeholder_values,
 )
-from dws.web.proxy.visitor import TIMEOUT_S, Answer, HttpVisitor, question_headers, withheld_headers
+from dws.web.proxy.visitor import TIMEOUT_S, Answer, HttpVisitor, withheld_headers
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import upgrade_of
 from dws.web.server.headers import NO_STORE, NOSNIFF, Headers, HttpError
@@ -274,15 +274,13 @@ class Proxies:
             exchange.amend_headers = partial(_own_headers, record.response_headers, values or {})
         return values
 
-    async def serve(self, exchange: Exchange, key: str, route: AppRoute, *, hides_credentials: bool) -> None:
+    async def serve(self, exchange: Exchange, key: str, route: AppRoute) -> None:
         """Relay an authorized request. This needs no asyncio task. Raises HttpError or ClientGone."""
         if (record := self._records.get(key)) is None:
             _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
         entry, visitor = self._entries.get(key) or self._entry(record), None
-        head = self._head(
-            exchange, record.path, hides_credentials, route.vouched, route.request_headers, route.values
-        )
+        head = self._head(exchange, record.path, route.vouched, route.request_headers, route.values)
         if values := route.values:
             route = replace(route, is_private=route.is_private or names_visitor(record.response_headers))
             record = replace(record, response_headers=dict(filled(record.response_headers, values)))
@@ -312,14 +310,13 @@ class Proxies:
                 visitor.close()
             self._count(record.scope, exchange.sent_bytes)
 
-    async def ask(
-        self, exchange: Exchange, login: Login, copied: Iterable[str], *, hides_credentials: bool
-    ) -> dict[str, str]:
-        """Ask a login service about a request, and return the headers that it sets. Raises HttpError."""
+    async def ask(self, exchange: Exchange, login: Login, uri: str, copied: Iterable[str]) -> dict[str, str]:
+        """Ask a login service about a URI, and return the headers that it sets. Raises HttpError."""
         if (record := self._records.get(login.proxy)) is None:
             raise HttpError(503, "the site's settings have just changed; retry later", (RETRY_AFTER,))
-        entry, answer, own = self._entry(record), Answer(exchange), question_headers(exchange)
-        head = self._head(exchange, "", hides_credentials, withheld_headers(copied))
+        entry, answer = self._entry(record), Answer(exchange)
+        own = ("X-Forwarded-Method", exchange.method), ("X-Forwarded-Uri", uri)
+        head = self._head(exchange, "", withheld_headers(copied))
         question = replace(head, method="GET", target=login.target, size=0, own_headers=own)
         try:
             with self._memory.admit(exchange, record.name):
@@ -349,17 +346,17 @@ class Proxies:
         self._connector.close()
 
     def _head(
-        self, exchange: Exchange, root: str, hides_credentials: bool, vouched: HeaderChanges | None,
+        self, exchange: Exchange, root: str, vouched: HeaderChanges | None,
         changes: HeaderChanges | None = None, values: Mapping[str, str] | None = None,
     ) -> Request:  # fmt: skip
         """Return the shared template of a request. Clients repeat their headers, so the result is cached."""
         key = (
-            exchange.head_key, root, hides_credentials, tuple(vouched.items()) if vouched else (),
+            exchange.head_key, root, exchange.hides_authorization, tuple(vouched.items()) if vouched else (),
             tuple(changes.items()) if changes else (), tuple(values.values()) if values else (),
+            exchange.user,
         )  # fmt: skip
         if (head := self._heads.get(key)) is None:
-            origins, proxies = self._own_origins, self._proxies
-            head = forwarded_request(exchange, root, "", origins, proxies, hides_credentials, vouched)
+            head = forwarded_request(exchange, root, "", self._own_origins, self._proxies, vouched)
             head.spelling, head.changes, head.values = exchange.spelling, changes, values
             # The key, the decoded headers and the serialized ones each hold a copy.
             texts = (name + (it or "") for name, it in (*exchange.headers.items(), *key[3], *key[4]))

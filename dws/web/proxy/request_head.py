@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 from dws.protocol.addresses import split_netloc
 from dws.tenancy.upstreams import Upstream
-from dws.web.server.forwarding import FORGEABLE, folded
+from dws.web.server.forwarding import FORGEABLE, USER_FIELD, folded
 from dws.web.server.headers import Headers, HttpError, Spelling, usual_spelling
 
 #: The characters that a path may contain without percent-encoding.
@@ -127,7 +127,12 @@ def _header_lines(request: Request, host: str, strip_prefix: bool, changes: Head
     kept: Headers = []
     for name, value in request.headers:
         if name not in _REPLACED:
-            if name[0] != "x" or not FORGEABLE.fullmatch(name) or name in request.vouched:
+            if (
+                name[0] != "x"
+                or not FORGEABLE.fullmatch(name)
+                or name in request.vouched
+                or name == USER_FIELD
+            ):
                 kept.append((request.spelling[name], value))
         elif name == "forwarded":
             forwarded = value  # the last one is the gateway's own

@@ -3,12 +3,15 @@
 A domain's rules apply to every response, and a site's `_headers` file to those of a proxy. In the file, a
 rule that names the proxy's prefix, or a path below it, replaces the upstream's header. A wider rule such as
 `/*` was written for pages, so it only adds missing headers, and none that allow caching or describe the body.
+
+No rule lets a shared cache store a response that the application has made private.
 """
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from msgspec import Struct
 
@@ -16,9 +19,11 @@ from dws.access.site_rules import NO_RULES, Rules
 from dws.protocol.limits import KIB
 from dws.protocol.messages import AppRequest
 from dws.routing.table import Backend
+from dws.tenancy.previews import SECRET_FIELD
 from dws.tenancy.proxies import PLACEHOLDERS
 from dws.tenancy.records import Rule
 from dws.web.base.content.conditional import CACHE_HEADERS, add_vary, fallback_headers, private_headers
+from dws.web.base.content.release_affinity import is_previewing, visitor_of
 from dws.web.proxy.compression import ETAG_SUFFIXES
 from dws.web.proxy.request_head import HeaderChanges, Request, changed_headers, filled
 from dws.web.server.exchange import Exchange
@@ -27,17 +32,23 @@ from dws.web.server.forwarding import (
     HOP_BY_HOP,
     PLAIN_OPTIONS,
     SAFE_METHODS,
+    USER_FIELD,
     end_to_end,
     folded,
     is_websocket_upgrade,
 )
 from dws.web.server.headers import Headers
+from dws.web.server.request_fields import known_fields
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from patterns.address import bracketed
 
 #: `! Set-Cookie` turns the release cookie off, and must not end the upstream's sessions.
 _UNREMOVABLE: Final = (*CACHE_HEADERS, "set-cookie", "content-encoding")
 _NOT_SHARED: Final = re.compile("private|no-store|no-cache", re.IGNORECASE)
+#: With an argument, as in `private="set-cookie"`, shared caches may store the rest of the response.
+_ONLY_FOR_BROWSER: Final = re.compile(r"(?:^|,)\s*(?:private|no-store)\s*(?:,|$)", re.IGNORECASE)
+_CREDENTIAL_FIELDS: Final = re.compile(r"cookie|authorization|\*", re.IGNORECASE)
+_PREVIEW_SECRET: Final = re.compile(rf"(?<=[?&]){SECRET_FIELD}=[^&]*&?")
 #: A rule must not make an error page cacheable, misdescribe its body, or disable a login.
 _OWN_NAMES: Final = (*CACHE_HEADERS, "content-type", "content-encoding", "disposition", "www-authenticate")
 #: A rule adds its value to these headers, because a response may depend on the existing ones.
@@ -108,28 +119,31 @@ class DomainHeaders:
         self._vary, self._is_fixed = ", ".join(vary), is_fixed
         self._last: tuple[bytes, Mapping[str, str], bytes] = (b"", {}, b"")
 
-    def amended(self, values: Mapping[str, str], status: int, lines: bytes) -> bytes:
+    def amended(self, values: Mapping[str, str], is_of_app: bool, status: int, lines: bytes) -> bytes:
         """Return a serialized head after the changes. `values` are those of the placeholders."""
         if (lines, values) == self._last[:2]:
             return self._last[2]
         start, *rest = lines.decode("latin-1").split("\r\n")[:-1]
         fields = [it.split(": ", 1) for it in rest]
         spelled = {name.lower(): name for name, _ in fields}
-        headers = self._changed(values, status, [(name.lower(), value) for name, value in fields])
+        own = [(name.lower(), value) for name, value in fields]
+        headers = self._changed(values, is_of_app, status, own)
         text = "".join(f"{spelled.get(name, name)}: {value}\r\n" for name, value in headers)
         head = f"{start}\r\n{text}".encode("latin-1")
         if len(head) + len(lines) <= REMEMBERED_BYTES:
             self._last = lines, values, head  # a page has the same head for every request
         return head
 
-    def _changed(self, values: Mapping[str, str], status: int, headers: Headers) -> Headers:
+    def _changed(self, values: Mapping[str, str], is_of_app: bool, status: int, own: Headers) -> Headers:
         changes = filled(self._response, values)
         if status >= 400 and not self._is_fixed:
             changes = for_error_page(changes)
-        kept = [it for it in headers if it[0] in _ADDED_TO and changes.get(it[0])]
+        kept = [it for it in own if it[0] in _ADDED_TO and changes.get(it[0])]
         # A release's cookie must not reach other visitors through a cache, whatever a rule allows.
-        sets_cookie = any(name == "set-cookie" for name, _ in headers) and "cache-control" in changes
-        headers = kept + changed_headers(headers, changes)
+        sets_cookie = any(name == "set-cookie" for name, _ in own) and "cache-control" in changes
+        headers = kept + changed_headers(own, changes)
+        if is_of_app:
+            headers = kept_private(own, headers)
         if self._vary:
             headers = add_vary(self._vary, headers)
         return private_headers(headers) if self._is_private or sets_cookie else headers
@@ -146,6 +160,33 @@ def names_visitor(changes: HeaderChanges) -> bool:
 
 def placeholder_values(address: str, host: str, is_https: bool) -> dict[str, str]:
     return dict(zip(PLACEHOLDERS, (address, host, "https" if is_https else "http"), strict=True))
+
+
+def kept_private(own: Headers, changed: Headers) -> Headers:
+    """Return the headers after rules have `changed` an application's `own`. All names are in lower case.
+
+    If the rules affect the caching of a private response, only the browser may store the result.
+    """
+    is_private = any(
+        name == "set-cookie" or (name.endswith(CACHE_HEADERS) and _ONLY_FOR_BROWSER.search(value))
+        for name, value in own
+    )
+    is_affected = is_private and _caching(own) != _caching(changed)
+    if not (is_affected or (_varies_by_user(own) and not _varies_by_user(changed))):
+        return changed
+    controls = (", ".join(it for name, it in each if name == "cache-control") for each in (changed, own))
+    control = next(filter(_ONLY_FOR_BROWSER.search, controls), "private, no-cache")
+    return [*(it for it in changed if not it[0].endswith(CACHE_HEADERS)), ("cache-control", control)]
+
+
+def _caching(headers: Headers) -> set[tuple[str, str]]:
+    """Return the headers about caching. Of cookies, only their presence matters."""
+    cookies = {(name, "") for name, _ in headers if name == "set-cookie"}
+    return cookies | {it for it in headers if it[0].endswith(CACHE_HEADERS)}
+
+
+def _varies_by_user(headers: Headers) -> bool:
+    return any(name == "vary" and _CREDENTIAL_FIELDS.search(value) for name, value in headers)
 
 
 def _is_personal(headers: Headers) -> bool:
@@ -182,17 +223,21 @@ class AppRoute(Struct, frozen=True, gc=False):
         query = self.query or request.query_string
         return (self.raw_path or request.raw_path) + (f"?{query}" if query or request.has_empty_query else "")
 
-    def response_headers(self, status: int, headers: Headers) -> Headers:
-        """Return the response headers of an app or an upstream after the site's rules."""
+    def response_headers(
+        self, status: int, headers: Headers, changes: HeaderChanges | None = None
+    ) -> Headers:
+        """Return the response headers of an app or an upstream after a proxy's and the site's changes."""
+        if changes:
+            headers = kept_private(headers, changed_headers(headers, changes))
         if self.header_rules is not None:
-            headers = self.header_rules.apply(status, headers)
+            headers = kept_private(headers, self.header_rules.apply(status, headers))
         # The server does not know of dws's password, and may allow shared caches to store its response.
         return private_headers(headers) if self.is_private else headers
 
 
 def forwarded_request(
     request: Exchange, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None,
-    hides_credentials: bool = False, vouched: HeaderChanges | None = None,
+    vouched: HeaderChanges | None = None,
 ) -> Request:  # fmt: skip
     """Return a request with the client's address and scheme, and without its target, spelling and body.
 
@@ -201,14 +246,13 @@ def forwarded_request(
         path: The rest of the URL path.
         own_origins: This process's public origins. They reveal that a reverse proxy has terminated HTTPS.
         proxies: The reverse proxies that may report the client's address and scheme.
-        hides_credentials: True if the Authorization header is meant for dws.
         vouched: The headers to set or remove last, so that the client cannot undo it with `Connection`.
     """
     host = connection = ""
     size = 0
     kept = []
     dropped = _not_forwarded(tuple(request.headers))
-    if hides_credentials:
+    if request.hides_authorization:
         dropped |= {"authorization"}
     for field in request.headers.items():
         name = field[0]
@@ -226,6 +270,10 @@ def forwarded_request(
         kept = end_to_end(kept, connection)
     if request.known.if_none_match or request.known.if_match:
         kept = [(name, _own_etags(it) if name in ("if-none-match", "if-match") else it) for name, it in kept]
+    if b"dws-" in (request.known.cookie or b"") or b"dws-" in (request.known.referer or b""):
+        kept = [*filter(None, map(_without_preview_secret, kept))]
+    if request.user:
+        kept.append((USER_FIELD, quote(request.user, "@+ ")))
     if vouched:
         kept = changed_headers(kept, vouched)
     scheme = request.scheme
@@ -265,7 +313,22 @@ def _not_forwarded(sent: tuple[str, ...]) -> frozenset[str]:
     """Return the hop-by-hop names, and those that could pass for a trusted or another sent header."""
     taken = {*sent, *HOP_BY_HOP, "content-length"}
     aliases = (it for it in sent if folded(it) != it and (folded(it) in taken or FORGEABLE.fullmatch(it)))
-    return HOP_BY_HOP.union(aliases)
+    return HOP_BY_HOP.union(aliases, [USER_FIELD])
+
+
+def _without_preview_secret(field: tuple[str, str]) -> tuple[str, str] | None:
+    """Return a request header without the secret of a preview, or None if nothing is left of it."""
+    name, value = field
+    if name == "cookie":
+        value = ";".join(it for it in value.split(";") if not _is_preview_cookie(it.strip())).strip()
+        return (name, value) if value else None
+    return (name, _PREVIEW_SECRET.sub("", value)) if name == "referer" else field
+
+
+def _is_preview_cookie(cookie: str) -> bool:
+    return cookie.startswith(f"{SECRET_FIELD}=") or is_previewing(
+        visitor_of(known_fields({"cookie": cookie}))
+    )
 
 
 def _client_behind(proxies: TrustedProxies, request: Exchange) -> str:

@@ -22,7 +22,7 @@ from dws.web.base.content.encodings import is_compressible
 from dws.web.proxy.compression import GzipStream, compress_stream, compress_whole
 from dws.web.proxy.connection import ResponseFields, UpstreamConnection, UpstreamError
 from dws.web.proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
-from dws.web.proxy.request_head import Request, changed_headers
+from dws.web.proxy.request_head import Request
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
@@ -153,9 +153,7 @@ class HttpVisitor:
         return proxy.compress and is_compressible(fields.get("content-type").decode("latin-1"), size_bytes)
 
     def _changed(self, status: int, headers: Headers) -> Headers:
-        if changes := self._proxy.response_headers:
-            headers = changed_headers(headers, changes)
-        return self._route.response_headers(status, headers)
+        return self._route.response_headers(status, headers, self._proxy.response_headers)
 
     def _head(self, headers: Headers, names: Spelling) -> Headers:
         """Return the headers to send, now that the response is the upstream's and not dws's own."""
@@ -176,12 +174,13 @@ class HttpVisitor:
         self._claims[0].release()
 
 
-def question_headers(exchange: Exchange) -> tuple[tuple[str, str], ...]:
-    """Return the headers that describe the visitor's request to the service. Raises HttpError."""
+def asked_uris(exchange: Exchange, paths: Iterable[str]) -> list[str]:
+    """Return the URIs that a login service must admit: the visitor's, and `paths`. Raises HttpError."""
     if _PARENT_SEGMENT.search(exchange.path):
         # The service may decide by the path, and could read it differently than the backend does.
         raise HttpError(400, "the path is ambiguous; remove its `..` segments")
-    return ("X-Forwarded-Method", exchange.method), ("X-Forwarded-Uri", _uri(exchange))
+    _, mark, query = (uri := _uri(exchange)).partition("?")
+    return list(dict.fromkeys([uri, *(url_path(it) + mark + query for it in paths)]))
 
 
 def withheld_headers(copied: Iterable[str]) -> dict[str, None]:

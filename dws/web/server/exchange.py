@@ -86,6 +86,9 @@ class Channel(Protocol):
     def wake(self) -> None: ...
     def abort(self) -> None: ...
 
+    def reset(self) -> None:
+        """Abort in a way that the client sees as an error, without waiting for buffered bytes to be sent."""
+
     def write_now(self, data: bytes | memoryview) -> bool:
         """Send bytes without the scheduler if possible. Return False if any of them have to wait."""
 
@@ -128,6 +131,10 @@ class Exchange(Struct, eq=False):
         is_fault: True if the request fails through a fault of dws, and not by a rule or a limit. Likewise.
         amend_headers: Changes the headers of the response, unless its head was prepared. Likewise.
         amend_head: Changes the serialized head of any response, given its status. Likewise.
+        user: The user or the access key that a guard has admitted, for the app or the proxy. Likewise.
+        hides_authorization: True if the Authorization header is only for dws. Likewise.
+        logins: The URLs of the login services that have admitted the request. Likewise.
+        is_rechecked: True once the request has been open for so long that its guards are checked again.
     """
 
     connection: Channel
@@ -167,6 +174,10 @@ class Exchange(Struct, eq=False):
     app_prefix: str = ""
     is_fault: bool = False
     proxy: str = ""
+    user: str = ""
+    hides_authorization: bool = False
+    logins: tuple[str, ...] = ()
+    is_rechecked: bool = False
 
     @property
     def headers(self) -> HeaderFields:
@@ -347,6 +358,11 @@ class Exchange(Struct, eq=False):
         """Tell `dws logs` of a failure that the response's status does not show."""
         if (request_log := self.connection.service.request_log) is not None:
             request_log.record(self, status, reason)
+
+    def abort(self) -> None:
+        """End the request at once, and drop its unsent bytes. The response cannot look complete."""
+        self.is_answered, self.stream = True, None
+        self.connection.reset()
 
     def fail(self) -> None:
         """Send 500, or abort the stream in progress. Does nothing if the response is already complete."""

@@ -20,6 +20,8 @@ SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _CARRY_HTTP: Final = ("h2", "http", "tls")
 #: The headers that a server trusts because its proxy sets them, in every spelling that `folded` unites.
 FORGEABLE: Final = re.compile(r"x[\W_](forwarded[\W_].*|real[\W_]ip)")
+#: Tells an app or an upstream whom dws has admitted.
+USER_FIELD: Final = "x-forwarded-user"
 _FOLDED: Final = "".join(it.lower() if it.isalnum() else "-" for it in map(chr, range(128)))
 
 

@@ -104,6 +104,9 @@ class Http1:
     def abort(self) -> None:
         self._connection.abort()
 
+    def reset(self) -> None:
+        self._connection.reset()
+
     # -- called by the connection --------------------------------------------------------------------
 
     def room_bytes(self) -> int:

@@ -234,6 +234,8 @@ class Http2Stream(OutputQueue):
         self.discard()
         self.wake()
 
+    reset = abort
+
     def uploaded_bytes(self, exchange: Exchange) -> int:
         # A browser's uploads share one line unevenly, so a stream can be silent for minutes.
         return self._owner.uploaded_bytes

@@ -19,7 +19,7 @@ from dws.web.server.headers import HttpError, Spelling
 _HOST: Final = re.compile(rb"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?")
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)
 #: Repeated lines of these fields are joined into one list (RFC 9110, 5.3), so that no handler can miss one.
-_LISTS: Final = frozenset({"if-match", "if-none-match", "x-forwarded-for"})
+_LISTS: Final = frozenset({"if-match", "if-none-match", "x-forwarded-for", "forwarded", "x-real-ip"})
 
 
 class HeaderFields(dict[str, str]):
@@ -64,6 +64,8 @@ class KnownFields(Struct, gc=False):
     x_forwarded_proto: bytes | None = None
     authorization: bytes | None = None
     x_forwarded_for: bytes | None = None
+    forwarded: bytes | None = None
+    x_real_ip: bytes | None = None
 
 
 NO_FIELDS: Final = KnownFields()

@@ -181,6 +181,8 @@ class Gateway(Application):
             link.lookups.local = HostCatalog(host, link)
             self.fallback = LastKnownFallback(host, link, self.apps, make_pipeline, self.relays.configure)
             self.pipeline.fallback = self.fallback.serve
+            # A request can outlast the outage, and the last known state is then no longer kept current.
+            self.fallback.pipeline.recheck = self.pipeline.recheck
         self._choices = _ChoiceSampler(self._directory)
         self._monitoring = MonitoringRoutes(
             link.calls, link.balancer, self.name, self.pipeline.resolver.is_private, stats,

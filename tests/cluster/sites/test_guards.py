@@ -34,6 +34,8 @@ def app(environ, start_response):
 """
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "websocket"}
 SESSION = {"Cookie": "session=ann"}
+#: What the login service at /paths refuses.
+CLOSED = ("/report.html", "/docs/index.html", "/api/admin")
 #: One request for each kind of action, with the status that it gets once it is admitted.
 REQUESTS = [
     ("GET", "/f", {}, 200), ("HEAD", "/f", {}, 200), ("POST", "/f", {}, 405), ("GET", "/missing", {}, 404),
@@ -71,6 +73,8 @@ class LoginService(BaseHTTPRequestHandler):
             case "/outpost.goauthentik.io/auth/caddy", False:
                 fields = [("Location", "https://auth.test/authorize"), ("Cache-Control", "max-age=60")]
                 self.answer(302, [*fields, ("Set-Cookie", "state=1")])
+            case "/paths", _:
+                self.answer(403 if sent["X-Forwarded-Uri"].startswith(CLOSED) else 200, [])
             case "/large", _:
                 self.answer(200, [], bytes(2 * MIB))
             case _:
@@ -155,11 +159,19 @@ def test_address_lists_guard_every_action_and_believe_only_trusted_proxies(shop)
     assert statuses(shop, {}, "127.0.0.2") == {403}
     assert statuses(shop, {"X-Forwarded-For": "127.0.0.1"}, "127.0.0.4") == {403}
     assert statuses(shop, {"X-Forwarded-For": "127.0.0.1, 192.0.2.1"}, "127.0.0.9") == {403}
+    for name, value in (
+        ("X-Forwarded-For", "192.0.2.1"),
+        ("Forwarded", "for=unknown"),
+        ("X-Real-IP", "127.0.0.2"),
+    ):
+        assert statuses(shop, {name: value}) == {403}
+    assert shop.visit("/f", {"X-Forwarded-For": "127.0.0.3"}).status == 200
     assert "require an address in 127.0.0.0/30" in shop.cluster.command("why", f"{HOST}/f").stdout
     from_elsewhere = UPGRADE | {"Origin": "https://other.test"}
     assert shop.visit("/api/", from_elsewhere).status == 403
     shop.guard(Rule(deny=("127.0.0.2",)))
     assert shop.visit("/api/", from_elsewhere).status == 101
+    assert shop.visit("/f", {"X-Forwarded-For": "unknown"}).status == 200
 
 
 def test_rate_limit_counts_every_action_for_each_address_and_leaves_pages_public(shop):
@@ -233,6 +245,36 @@ def test_login_may_replace_authorization_and_never_learns_the_sites_password(sho
     assert shop.service.questions[-1]["Authorization"] is None
 
 
+def test_login_service_decides_on_what_would_be_sent(shop):
+    files = dict.fromkeys(["/report.html", "/report.html.gz", "/docs/index.html", "/open.html"], b"text")
+    files["/_redirects"] = b"/latest /report.html 200\n/manage /api/admin 200\n"
+    shop.cluster.admin.put({f"/shop{name}": it for name, it in files.items()})
+    shop.guard(Rule(forward_auth=f"{shop.service.url}/paths"))
+    spellings = ["/report", "//report.html", "/report%2ehtml", "/latest", "/docs/", "/manage", "/api/%61dmin"]
+    assert {it: shop.visit(it).status for it in spellings} == dict.fromkeys(spellings, 403)
+    assert [shop.visit(it).status for it in ("/open", "/api/other", "/missing")] == [200, 200, 404]
+
+
+@pytest.mark.parametrize("backend", ["/api", "/app"])
+def test_backend_gets_the_users_name_instead_of_a_password_of_dws(shop, backend):
+    def seen(path, credentials):
+        sent = {"Authorization": f"Basic {b64encode(credentials).decode()}", "X-Forwarded-User": "root"}
+        headers = json.loads(shop.visit(backend + path, sent).body)["headers"]
+        return "authorization" in headers, headers.get("x-forwarded-user")
+
+    shop.guard(
+        Rule(path=f"{backend}/in/hook", no_password=True), Rule(forward_auth=f"{shop.service.url}/paths")
+    )
+    shop.cluster.admin.set_password(f"{HOST}{backend}/in", "cy", "secret")
+    assert seen("/in/a", b"cy:secret") == (False, "cy")
+    for path in ("/in/hook", "/out"):
+        assert seen(path, b"cy:secret") == (False, None)
+        assert shop.service.questions[-1]["Authorization"] is None
+        assert seen(path, b"cy:of the application") == (True, None)
+    shop.guard()
+    shop.cluster.admin.remove_password(f"{HOST}{backend}/in", allow_public=True)
+
+
 @pytest.mark.parametrize("fault", ["/closes", "/large", pytest.param("down", marks=pytest.mark.release)])
 def test_login_service_that_fails_refuses_the_request(shop, fault):
     url = f"http://127.0.0.1:{free_port()}/auth" if fault == "down" else shop.service.url + fault
@@ -253,5 +295,6 @@ def test_console_has_its_guards_under_every_host_name(shop, tmp_path):
         shop.cluster.admin.set_domain(CONSOLE_DOMAIN, rules=[Rule(respond=200)])
     for target in ("/", "/api/buckets"):
         assert [status(target, SESSION, "127.0.0.2"), status(target, {})] == [403, 401]
+        assert status(target, SESSION | {"X-Forwarded-For": "192.0.2.1"}) == 403
         assert status(target, SESSION | {"Host": "other.test"}) == 200
     assert shop.service.questions[-1]["Authorization"] is None

@@ -29,14 +29,14 @@ UPGRADE = b"GET / HTTP/1.1\r\nHost: a.test\r\nConnection: Upgrade\r\nUpgrade: tc
 
 
 class Gateway:
-    """An application that gives each request to one proxy, with the present `route` and `hides`."""
+    """An application that gives each request to one proxy, with the present `route` and `user`."""
 
     def __init__(self, upstream):
         link, dialer = SimpleNamespace(cache=Cache(MIB), keyring=None, host_id=""), Dialer()
         self.proxies = Proxies(link, frozenset(), TrustedProxies([]), AppMemory(MIB), lambda *_: None)
         self.proxies._connector.connect = lambda _, it: dialer.connect(parse_upstream(it.url))
         self.proxy = Proxy("a.test", upstreams=(ProxyUpstream(upstream.url),))
-        self.route, self.hides = AppRoute(Backend("/", self.proxy), "", "/"), False
+        self.route, self.user = AppRoute(Backend("/", self.proxy), "", "/"), ""
         self.configure()
 
     def configure(self, **settings):
@@ -47,7 +47,8 @@ class Gateway:
 
     async def __rsgi__(self, exchange, _):
         route = replace(self.route, values=self.proxies.announce(exchange, "a.test", "a.test", False))
-        await self.proxies.serve(exchange, "a.test", route, hides_credentials=self.hides)
+        exchange.hides_authorization, exchange.user = bool(self.user), self.user
+        await self.proxies.serve(exchange, "a.test", route)
 
 
 @asynccontextmanager
@@ -96,8 +97,9 @@ def test_repeated_headers_do_not_carry_over_anything_else_from_the_earlier_reque
             assert await forwarded() == first
             gateway.configure(request_headers={"x-key": "new"})
             assert "X-Key: new\r\n" in await forwarded()
-            gateway.hides = True
-            assert "Authorization" not in await forwarded()
+            for gateway.user in ("ann", "bob"):
+                head = await forwarded()
+                assert "Authorization" not in head and f"X-Forwarded-User: {gateway.user}\r\n" in head
 
     run_loop(main())
 

@@ -19,12 +19,13 @@ SHOP = Backend("/shop/", has_run=True)
 ROUTE = AppRoute(Backend("/", has_run=True), "", "/")
 
 
-def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") -> Any:
+def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/", user: str = "") -> Any:
     headers = header_fields([it.encode("latin-1") for field in fields for it in field])
     return SimpleNamespace(
         headers=headers, method=method, scheme="http", client="192.0.2.7:5001", query_string="a=1&a=2",
         raw_path=raw_path, path=unquote(raw_path), known=known_fields(dict(fields)),
-        connection=SimpleNamespace(host="192.0.2.7"), http_version="1.1",
+        connection=SimpleNamespace(host="192.0.2.7"), http_version="1.1", user=user,
+        hides_authorization=False,
     )  # fmt: skip
 
 
@@ -47,6 +48,26 @@ def test_app_request_keeps_client_headers_and_adds_via_and_forwarded() -> None:
         ("via", "1.1 dws"),
         ("forwarded", 'for="192.0.2.7:5001";host="www.example.org";proto=http'),
     ]
+
+
+@pytest.mark.parametrize(
+    ("field", "user", "expected"),
+    [
+        (("cookie", "a=1; dws-preview=secret; b=2"), "", {"cookie": "a=1; b=2"}),
+        (
+            ("cookie", f"dws-release-0123abcd={'a' * 32}; my-dws-preview=1"),
+            "",
+            {"cookie": "my-dws-preview=1"},
+        ),
+        (("cookie", "dws-preview=secret"), "", {}),
+        (("referer", "http://a.test/?dws-preview=secret&b=2"), "", {"referer": "http://a.test/?b=2"}),
+        (("X-Forwarded-User", "root"), "", {}),
+        (("X_Forwarded_User", "root"), "ann@a.test", {"x-forwarded-user": "ann@a.test"}),
+        (("connection", "x-forwarded-user"), "zo\xeb\n", {"x-forwarded-user": "zo%C3%AB%0A"}),
+    ],
+)
+def test_app_gets_the_admitted_user_and_no_secret_of_a_preview(field, user, expected) -> None:
+    assert dict(app_request(scope(field, user=user), ROUTE, frozenset()).headers[:-2]) == expected
 
 
 def test_hop_by_hop_request_headers_are_removed() -> None:

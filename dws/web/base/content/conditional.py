@@ -41,7 +41,7 @@ _AT_START: Final = re.compile(rb"""(?:<\?xml\s[^>]*?encoding\s*=\s*|@charset\s)[
 _UTF8_LABELS: Final = (b"utf-8", b"utf8")
 
 #: Name suffixes of cache control headers, which also match CDN-Cache-Control and similar headers.
-CACHE_HEADERS: Final = ("cache-control", "surrogate-control", "expires")
+CACHE_HEADERS: Final = ("cache-control", "surrogate-control", "edge-control", "expires")
 #: With this header, a browser displays a document, but runs no scripts and gives it an origin of its own.
 SANDBOX: Final = {"content-security-policy": "sandbox"}
 #: Cross-origin scripts need these headers to read a page in ranges.

@@ -7,6 +7,7 @@
     5. send        the head, and the body from memory, from the local disk or from a web server
 
 The results of steps 1 and 3, response heads and bodies are cached. Steps 2 and 4 run for every request.
+Steps 1 and 2 are repeated while a request stays open (dws/web/base/transfers/rechecks.py).
 
 The pipeline is one coroutine that runs without a task (dws/web/server/eager.py). On a cache hit it never
 waits. On a miss it waits for a lookup or a fetch, which it shares with the other misses of the event loop's
@@ -27,6 +28,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from dws.access.password_settings import Password, Protection
 from dws.client.download import Replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
@@ -34,8 +36,8 @@ from dws.primitives.cache import Section
 from dws.protocol.addresses import is_local_name, url_path
 from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.releases import DEPLOY, Release, state_name
-from dws.protocol.urls import STATE, is_content, is_reserved, is_rules_file, normalize_path
-from dws.routing.guards import identifies
+from dws.protocol.urls import STATE, is_content, is_reserved, is_rules_file, normalize_path, uncompressed
+from dws.routing.guards import guards_of_rules, identifies
 from dws.routing.table import RouteTable
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.history import folder_of
@@ -43,6 +45,7 @@ from dws.tenancy.previews import SECRET_FIELD, PreviewHost, parse_preview_host
 from dws.tenancy.validation import is_dns_name
 from dws.web.base.auth.permission import Permission, has_access_key, send_error
 from dws.web.base.content import builtin_pages
+from dws.web.base.content.bodies import PAGE_MAX
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
 from dws.web.base.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.web.base.content.encodings import accepted_encodings
@@ -51,7 +54,7 @@ from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_o
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.snapshots import CurrentSite
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
-from dws.web.proxy.guard_checks import GuardChecks, is_meant_for
+from dws.web.proxy.guard_checks import GuardChecks
 from dws.web.proxy.proxies import Proxies
 from dws.web.proxy.request_head import HeaderChanges, filled
 from dws.web.proxy.translate import AppRoute, DomainHeaders, placeholder_values
@@ -221,6 +224,8 @@ class Pipeline:
         self.guards = GuardChecks(link.cache, permission, proxies, relays)
         self.fallback: Callable[[Exchange, str], Awaitable[bool]] | None = None
         """Gets the requests that the cluster cannot serve now, and returns True if it has responded."""
+        self.recheck: Callable[[Exchange, RouteTable, RouteKey, Route], Awaitable[None]] = self._recheck
+        """Checks an open request again, given what it was admitted by."""
         self._selector = VariantSelector(link)
         self._routes: Section[RouteKey, Route] = Section(link.cache)
         self._missed: Section[int, bool] = Section(link.cache.split_off(_MISSED_SHARE))
@@ -345,27 +350,27 @@ class Pipeline:
                     # 2. Authorize.
                     if gate:
                         gate(route)
-                    proxy = route.target.app.proxy if type(route.target) is AppRoute else None
+                    app = route.target.app if type(route.target) is AppRoute else None
+                    proxy, headers = app and app.proxy, route.headers
                     values = self._relays.announce(request, proxy.key, host, is_https) if proxy else None
-                    changes = self._apply_headers(request, key, route.headers) if route.headers else None
-                    guards, copied = route.guards, rules.copied_headers
-                    vouched = await self.guards.check(request, guards, host, copied) if guards else None
+                    changes = self._apply_headers(request, key, headers, bool(app)) if headers else None
+                    vouched = await self._authorize(request, table, route) if route.guards else None
                     if fields.upgrade:
                         self._check_websocket(request, table, key, route)
                     target = route.target
                     if type(target) is PageTarget:
                         redirector = self._redirector if target.may_redirect else None
                         if not (redirector and await self._redirect(request, key, target, redirector, began)):
-                            await self._send_page(request, key, route, target, began)
+                            await self._send_page(request, table, key, route, target, began)
                     elif type(target) is Reply:
                         self._send_reply(request, table, target)
                     elif target is None:
                         refuse_method(request, is_domain=domain is not None)
                     else:
                         assert isinstance(target, AppRoute)
-                        await self._forward(request, key, route, replace(
+                        await self._forward(request, table, key, route, replace(
                             target, path=path[len(target.root) :] if shared else target.path,
-                            vouched={**dict.fromkeys(copied), **(vouched or {})} if copied else None,
+                            vouched={**dict.fromkeys(rules.copied_headers), **(vouched or {})} or None,
                             request_headers=changes, values=values,
                         ))  # fmt: skip
                     return
@@ -384,13 +389,61 @@ class Pipeline:
             if not (self.fallback and _is_outage(error, bool(target)) and await self.fallback(request, path)):
                 self.send_failure(request, error)
 
-    def _apply_headers(self, request: Exchange, key: RouteKey, headers: DomainHeaders) -> HeaderChanges:
+    def _authorize(self, request: Exchange, table: RouteTable, route: Route) -> Awaitable[dict[str, str]]:
+        """Check a request against the guards of its route, as `GuardChecks.check` does."""
+        sent, passwords = partial(_sent_paths, request, table, route), partial(_own_passwords, table, route)
+        copied = table.rules.copied_headers
+        return self.guards.check(request, route.guards, table.host, copied, sent, passwords)
+
+    async def _recheck(self, request: Exchange, first: RouteTable, key: RouteKey, admitted: Route) -> None:
+        """Raise HttpError if an open request would be refused now. Raises DwsError too."""
+        table = self.table_of(request)
+        if first.domain and (table.domain is None or table.domain.host != first.domain.host):
+            raise HttpError(404, "its domain was removed")
+        if first.preview and not (table.preview and await _release_at(self._link, table.preview)):
+            raise HttpError(404, _NO_PREVIEW)
+        shared = table.shared_path(request.raw_path) if table.is_uniform else ""
+        key = replace(
+            key, path=shared or normalize_path(request.path), raw_path=shared or request.raw_path, query="",
+            unmet=table.rules.unmet(request.method, table.host, request.headers.get_all), root=table.root,
+            host=table.host, apps_generation=self._apps.generation, config_generation=self._watch.generation,
+        )  # fmt: skip
+        if (route := await self._current_route(table, key)).uses_query:
+            route = await self._current_route(table, replace(key, query=request.query_string))
+        await self._authorize(request, table, route)
+        self._check_websocket(request, table, key, route)
+        if await self._is_withdrawn(admitted, route):
+            raise HttpError(403, "its URL is now refused, or no longer leads to its file")
+
+    async def _current_route(self, table: RouteTable, key: RouteKey) -> Route:
+        if (route := self._routes.get(key)) is not None and self._is_current(route):
+            return route
+        return await self._new_route(table, key, self.resolver.site_of(table, key))
+
+    async def _is_withdrawn(self, admitted: Route, route: Route) -> bool:
+        """Return True if a URL's new route refuses what it has admitted, even though it may have no guard."""
+        before, now = admitted.target, route.target
+        if not isinstance(now, Reply | PageTarget) or (
+            isinstance(before, PageTarget) and before.status != 200
+        ):
+            return False
+        if isinstance(before, PageTarget) and (
+            now.status == 404 or (type(now) is PageTarget and now.is_substitute)
+        ):
+            # A deploy may remove a file that is being sent. A file that still exists is being withheld.
+            is_same = before.is_substitute and now.status == 200
+            return not is_same and (await self.resolver.as_shown(before.name))[0] is not None
+        return 400 <= now.status < 500 and not route.is_missing
+
+    def _apply_headers(
+        self, request: Exchange, key: RouteKey, headers: DomainHeaders, is_for_app: bool
+    ) -> HeaderChanges:
         """Make any response follow the domain's rules, and return their changes to the request's headers."""
         values = {}
         if headers.has_placeholders:
             address = self._proxies.address(request.connection.host, request.known)
             values = placeholder_values(address.text, key.host, key.is_https)
-        request.amend_head = partial(headers.amended, values)
+        request.amend_head = partial(headers.amended, values, is_for_app)
         return filled(headers.request, values)
 
     def _send_reply(self, request: Exchange, table: RouteTable, reply: Reply) -> None:
@@ -402,21 +455,24 @@ class Pipeline:
         else:
             request.response_bytes(reply.status, reply.headers, reply.body)
 
-    async def _forward(self, request: Exchange, key: RouteKey, route: Route, app: AppRoute) -> None:
+    async def _forward(
+        self, request: Exchange, table: RouteTable, key: RouteKey, route: Route, app: AppRoute
+    ) -> None:
         """Pass an authorized request on to its app or proxy."""
         request.is_forwarded = True
         if not key.host:
             request.bucket = known_bucket(self._watch.config, key.root + key.path)
-        if (proxy := app.app.proxy) is None:
-            request.app_prefix = app.app.prefix
-            await self._apps.serve(request, app)
-        else:
-            # An upstream may be a customer's, and must not learn the operator's token.
-            hides = self._permission.has_token(request)
-            # Remove dws's password too: it may protect other sites, and the upstream would reject it.
-            for protection in route.own_passwords:
-                hides = hides or is_meant_for(protection, request)
-            await self._relays.serve(request, proxy.key, app, hides_credentials=hides)
+        if request.known.authorization is not None:
+            await self.guards.hide_credentials(request, partial(_own_passwords, table, route))
+        self._link.rechecks.add(request, partial(self.recheck, request, table, key, route))
+        try:
+            if (proxy := app.app.proxy) is None:
+                request.app_prefix = app.app.prefix
+                await self._apps.serve(request, app)
+            else:
+                await self._relays.serve(request, proxy.key, app)
+        finally:
+            self._link.rechecks.discard(request)
         request.finish()
         if request.status >= 500:
             self._metrics.failed()
@@ -490,8 +546,8 @@ class Pipeline:
         return True
 
     async def _send_page(
-        self, request: Exchange, key: RouteKey, route: Route, target: PageTarget, began: float,
-        may_encode: bool = True,
+        self, request: Exchange, table: RouteTable, key: RouteKey, route: Route, target: PageTarget,
+        began: float, may_encode: bool = True,
     ) -> None:  # fmt: skip
         fields, method = request.known, request.method
         conditions = fields
@@ -524,15 +580,21 @@ class Pipeline:
             self.visits.add(target, began)
         elif self._bodies.is_cheap(source, compression):
             await self._send_from_memory(request, key, target, variant, result, began)
-        elif variant.fits_in_memory and self._bodies.can_pin(source, compression):
-            with self._bodies.pinned(source, compression):
-                await self._send_from_memory(request, key, target, variant, result, began)
-                await request.connection.writer.drained()
-        elif compression:
-            # Slow clients hold all the memory for large bodies, so stream the page without compression.
-            await self._send_page(request, key, route, target, began, may_encode=False)
         else:
-            await self._send_stream(request, target, variant, result, began)
+            if source.size > PAGE_MAX:
+                self._link.rechecks.add(request, partial(self.recheck, request, table, key, route))
+            try:
+                if variant.fits_in_memory and self._bodies.can_pin(source, compression):
+                    with self._bodies.pinned(source, compression):
+                        await self._send_from_memory(request, key, target, variant, result, began)
+                        await request.connection.writer.drained()
+                elif compression:
+                    # Slow clients hold all the memory for large bodies, so stream the page uncompressed.
+                    await self._send_page(request, table, key, route, target, began, may_encode=False)
+                else:
+                    await self._send_stream(request, target, variant, result, began)
+            finally:
+                self._link.rechecks.discard(request)
 
     async def _send_from_memory(
         self, request: Exchange, key: RouteKey, target: PageTarget, variant: Variant, result: ConditionResult,
@@ -635,6 +697,22 @@ class Pipeline:
         body = builtin_pages.unavailable(reason, links_dashboard=not self.table_of(request).host)
         explain(request, FAILED_READ_STATUS, str(error))
         request.response_str(FAILED_READ_STATUS, [*PAGE_HEADERS, RETRY_AFTER], body)
+
+
+def _sent_paths(request: Exchange, table: RouteTable, route: Route) -> list[str]:
+    """Return the URL paths of what a request would get, however the visitor has spelled the URL."""
+    target = route.target
+    if type(target) is PageTarget and not route.is_missing:
+        return [path := target.name.removeprefix(table.root), uncompressed(path)]
+    if type(target) is AppRoute and target.raw_path:
+        return [target.root + target.path]
+    return [normalize_path(request.path)]
+
+
+def _own_passwords(table: RouteTable, route: Route) -> list[Protection]:
+    """Return the passwords of a route and of its domain. A browser sends them to other paths too."""
+    of_rules = (it.protection for it in guards_of_rules(frozenset(table.rules.all)) if type(it) is Password)
+    return [*route.own_passwords, *table.lowered_passwords.values(), *of_rules]
 
 
 def _is_outage(error: Exception, is_resolved: bool) -> bool:
