@@ -89,6 +89,7 @@ class Visitor:
 
     scheme, client, query_string, path, raw_path = "http", "192.0.2.7:5001", "", "/shop/", "/shop/"
     known, has_empty_query, status, reason = NO_FIELDS, False, 0, ""
+    hides_authorization, user = False, ""
 
     def __init__(self, method: str = "GET", body: bytes = b"") -> None:
         self.method = method
