@@ -32,7 +32,7 @@ _SEARCHED_CHARS: Final = 700
 _FOREIGN_PATH: Final = re.compile(
     r"""
       ^(?!/) | [\\^$|{}\[\]<>`"]                  # no slash at the start, or characters of other notations
-    | /\.\*(?![.\w]) | \.\+ | \([^/]*[*?][^/]*\) | /\([^/]*\)(/|$)          # regular expressions
+    | /\.\*(?![.\w]) | \.\+ | \([^/()]*[*?][^/()]*\) | /\([^/]*\)(/|$)      # regular expressions
     | [\s,;][/*] | /[\s,] | \*[^/]*[\s,] | [,;]$                            # several paths
     | \*\*/ | /\.\.\.$ | /:\w+[*+] | /\*(path|filepath|splat|rest|any)$     # the wildcards of frameworks
     """,

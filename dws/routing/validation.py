@@ -75,13 +75,14 @@ def blaming(index: int, key: str) -> Iterator[None]:
 def checked_rules(rules: Sequence[Rule], stored: Sequence[Rule] = ()) -> tuple[Rule, ...]:
     """Return the rules with normalized methods and header names. Raises RuleError.
 
-    If the rules equal `stored`, they may hide each other, so that an unrelated change is not refused.
+    Rules that equal `stored`, apart from marks, may hide each other, so that no unrelated change is refused.
     """
     if len(rules) > RULES_MAX:
         advice = "combine rules with `*` and `:splat`, or move redirects into the site's _redirects"
         raise RuleError(RULES_MAX, "path", f"a domain may have at most {RULES_MAX:,} rules; {advice}")
     checked = tuple(_checked_rule(index, rule) for index, rule in enumerate(rules))
-    if tuple(rules) != stored:
+    new, old = ([it for it in each if it.has_action or not it.public] for each in (rules, stored))
+    if new != old:
         _check_reachable(checked, lambda it: it.has_action)
         without_actions = [replace(it, respond=0, redirect="", proxy=()) for it in checked]
         _check_reachable(without_actions, lambda it: bool(it.passwords or it.no_password))
@@ -269,9 +270,9 @@ def takes_all(wide: Rule, narrow: Rule) -> bool:
     for exception in set(wide.except_paths).difference(narrow.except_paths):
         if overlap(f"{Pattern(exception).folder}/", folder):
             return False
-    for name, pattern in wide.match_headers.items():
+    for name, wanted in wide.match_headers.items():
         value = narrow.match_headers.get(name)
-        if value is None or bool(value) != bool(pattern) or not matches_wildcards(pattern, value):
+        if value is None or bool(value) != bool(wanted) or not matches_wildcards(wanted, value):
             return False
     redirect = forced_redirect(wide.path, wide.redirect, 301) if wide.redirect else None
     pattern, samples = Pattern(wide.path), _samples(narrow.path)

@@ -14,6 +14,7 @@ import pytest
 import dws
 from dws.cli import exits
 from dws.config import changing
+from dws.config.tables import toml_value
 from dws.declared.file import read_file
 from dws.routing.validation import checked_rules
 from dws.tenancy.records import Rule
@@ -315,3 +316,25 @@ def test_runs_at_the_same_time_do_not_mix(file, tmp_path, monkeypatch):
         "aaaa",
         "bbbb",
     )
+
+
+def test_token_of_a_rule_works_after_its_export_is_applied_and_no_command_prints_it(file):
+    rules = '{ match_headers = { X-Key = "sesame" }, respond = 200 }, { respond = 401 }'
+    printed = file.cluster.command("apply", file.write(f'[domains."@.test"]\nrules = [{rules}]')).stdout
+    exported = tomllib.loads(dws.export(file.cluster.admin, file.name))["domains"][file.host]["rules"]
+    assert file.apply(f'[domains."@.test"]\nrules = {toml_value(exported)}') == []
+    for words in (("show", file.host), ("show", file.host, "--json"), ("ls", "--json")):
+        printed += file.cluster.command("domain", *words).stdout
+    assert "sesame" not in f"{printed}{exported}"
+    assert (file.visit(), status(file.cluster.gateway, "", Host=file.host, **{"X-Key": "sesame"})) == (
+        401,
+        200,
+    )
+
+
+def test_empty_folder_or_prefix_in_a_command_is_refused(shared_cluster):
+    for words in (
+        ("domain", "set", "a.test", "--hsts", "1d", "--to"),
+        ("bucket", "set", shared_cluster.bucket(), "--expire", "90d", "--yes", "--prefix"),
+    ):
+        assert "is empty" in shared_cluster.command(*words, "", check=False).stderr

@@ -192,8 +192,10 @@ def _check_not_overridden(rules: list[LifecycleRule], flags: RetentionFlags) -> 
 
 def check_prefix_matches(client: Client, flags: RetentionFlags, name: str) -> None:
     """Warn if no page matches the prefix of a new rule. Raise BadRequest if it also looks mistyped."""
-    if not (flags.prefix and any(flags.ages.values())):
+    if flags.prefix is None or not any(flags.ages.values()):
         return
+    if not flags.prefix:
+        raise BadRequest("--prefix is empty; write one such as logs/, or leave it out for the whole bucket")
     folder = f"/{name}/"
     start = folder + flags.prefix.removeprefix(folder)
     if client.listing(start, limit=1).records:

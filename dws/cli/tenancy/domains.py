@@ -142,6 +142,12 @@ def show(session: Session, /, host: str) -> None:
     session.print_result(document, f"{heading}\n{table}")
 
 
+def _folder(text: str) -> str:
+    if not text.strip():
+        raise click.BadParameter("the folder is empty; write one such as /shop")
+    return windows.page_prefix(text)
+
+
 def _hsts_seconds(text: str) -> int:
     if is_off(text) or text.strip() == "0":
         return 0
@@ -156,7 +162,7 @@ def _hsts_seconds(text: str) -> int:
 """)
 @domain.command("set")
 @click.argument("host")
-@click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve another folder.")
+@click.option("--to", metavar="PREFIX", type=_folder, help="Serve another folder.")
 @click.option(
     "--hsts", metavar="TIME|off", type=_hsts_seconds,
     help="Make browsers refuse plain HTTP for this host, for this long after each visit.",
