@@ -160,10 +160,11 @@ def may_protect(guard: str, name: str) -> bool:
     if is_state(name):
         # A release has its own password files, which take the place of the plain ones beside it.
         return not is_state(guard) and guard not in (site_of(name) + it for it in PASSWORD_FILES)
-    return _is_served(name)
+    return is_served(name)
 
 
-def _is_served(name: str) -> bool:
+def is_served(name: str) -> bool:
+    """Return True for a page that an address can serve under its own name."""
     return kind_of(name) is Kind.FILE and not is_rules_file(name)
 
 
@@ -217,7 +218,7 @@ class Guards:
     def rule_for(self, name: str) -> AuthRule | None:
         """Return the password of a page. For a release state, return one that its site gets from above."""
         if not is_state(name):
-            return auth_rule_for(name, self._passwords) if self._passwords and _is_served(name) else None
+            return auth_rule_for(name, self._passwords) if self._passwords and is_served(name) else None
         site = f"{site_of(name)}/"
         files = (it for it in password_files_for(site) if it in self._passwords and may_protect(it, name))
         outer = {file: self._passwords[file] for file in files}
@@ -241,7 +242,7 @@ class Guards:
 
     def blocking_file(self, name: str) -> str:
         """Return the nearest `_redirects` file with a rule that blocks a page, or ""."""
-        for folder in folders_above(name) if self.redirects and _is_served(name) else ():
+        for folder in folders_above(name) if self.redirects and is_served(name) else ():
             file, path = f"{folder}_redirects", name.removeprefix(folder[:-1])
             if file in self.redirects and _blocking(self.redirects[file], b"").opens_file(path, path):
                 return file
@@ -249,7 +250,7 @@ class Guards:
 
     def hiding_state(self, name: str) -> str:
         """Return the state of the site whose active release hides a plain file, or ""."""
-        states = states_above(name) if self._hiding and _is_served(name) else ()
+        states = states_above(name) if self._hiding and is_served(name) else ()
         return next(filter(self._hiding.__contains__, states), "")
 
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from math import ceil
 
 from dws.access.exposure import Stage
-from dws.access.readers import Reach
 from dws.bulk.edits import Remove, usual_stage
 from dws.bulk.executor import EditPlan, Stages
 from dws.bulk.periods import Period
@@ -50,7 +49,7 @@ class Mirror(EditPlan):
     async def stages(self, client: ClientCalls) -> Stages:
         exposed_names = SpilledList(list[str])
         if self._rules and self._surplus:
-            review = await Review.start(client, NewGuards(uploaded=self._rules), Reach.LIMITED)
+            review = await Review.start(client, NewGuards(uploaded=self._rules), is_strict=True)
             async for found in review.pages((it.name, it.name) for it in self._surplus):
                 exposed_names.append(found.name)
         exposed = spilled_set(exposed_names)

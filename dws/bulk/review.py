@@ -7,22 +7,14 @@ from typing import Final, NamedTuple, Self
 
 from msgspec import Struct
 
-from dws.access.basic_auth import states_above
-from dws.access.exposure import (
-    BlockingChange,
-    Guards,
-    Transition,
-    can_protect,
-    is_headers_file,
-    is_password_file,
-    passwords_in,
-    protected_folder,
-)
+from dws.access.basic_auth import auth_rule_for, states_above
+from dws.access.exposure import can_protect, is_headers_file, is_password_file, is_served, protected_folder
+from dws.access.hidden_files import is_hidden
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.password_lines import (
-    as_headers,
     ineffective_passwords,
     may_set_passwords,
+    parsed_passwords,
     protected_names,
     restricts_access,
     sample_paths,
@@ -30,9 +22,8 @@ from dws.access.password_lines import (
     skipped_blocks,
     under_two_passwords,
 )
-from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
-from dws.access.site_rules import FILE_MAX_BYTES, Rules
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import is_public, opened_examples, published_at
 from dws.errors import ErrorReason
 from dws.hazards import (
@@ -48,9 +39,10 @@ from dws.hazards import (
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import Record
-from dws.protocol.names import FILES, RESERVATIONS_PREFIX, Kind, folders_above, kind_of, site_of
+from dws.protocol.names import FILES, RESERVATIONS_PREFIX, Kind, folders_above, site_of
 from dws.protocol.releases import is_state
 from dws.protocol.urls import is_netlify_toml, is_rules_file
+from dws.routing.readers import Exposure, Readers, exposure_of, lost_backend_guard, widens
 from dws.runtime.spill import spilled_set
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import PlannedFile
@@ -66,8 +58,6 @@ from dws.tenancy.records import ROOT
 ALLOW_UNSEEN: Final = "allow_unseen"
 #: Returns the first bytes of a file, at most the given number. It may block.
 ReadStart = Callable[[int], bytes]
-#: A removal of up to this many public files is searched for secrets, because it may be meant to end a leak.
-_SEARCHED_REMOVALS_MAX: Final = 10
 
 
 class NewGuards(NamedTuple):
@@ -98,57 +88,78 @@ class Past(NamedTuple):
 
 
 class Review:
-    """Finds the pages that gain readers through a change. It ignores exposures below `reach`."""
+    """Finds the pages that lose a guard or their privacy through a change.
+
+    Args:
+        is_strict: True to count a page that gets another password too.
+    """
 
     def __init__(
-        self, client: ClientCalls, config: ClusterConfig, apps: list[str], new: NewGuards, reach: Reach
+        self,
+        client: ClientCalls,
+        config: ClusterConfig,
+        apps: list[str],
+        new: NewGuards,
+        *,
+        is_strict: bool = False,
     ) -> None:
-        self._client, self.config, self._apps, self._new, self._reach = client, config, apps, new, reach
+        self._client, self.config, self._apps, self._new, self._is_strict = (
+            client,
+            config,
+            apps,
+            new,
+            is_strict,
+        )
         self._reader = GuardReader(client, config.buckets, new.origins)
+        self._before = self._after = Readers(config, {}, apps)
 
     @classmethod
-    async def start(cls, client: ClientCalls, new: NewGuards, reach: Reach) -> Self:
-        return cls(client, await client.internal.config(), await client.internal.app_paths(""), new, reach)
+    async def start(cls, client: ClientCalls, new: NewGuards, *, is_strict: bool = False) -> Self:
+        config, apps = await client.internal.config(), await client.internal.app_paths("")
+        return cls(client, config, apps, new, is_strict=is_strict)
 
-    async def transition(self, names: Iterable[str], past: Past | None = None) -> Transition:
-        """Return the guards that some pages have now, or had in the past, and those after the change."""
+    async def readers(self, names: Iterable[str], past: Past | None = None) -> tuple[Readers, Readers]:
+        """Return who can read some pages now, or could in the past, and who can after the change."""
         now = await self._reader.current_above(names)
-        after = {**now, **self._new.versions}
-        before = (
-            self._reader.read({**after, **past.versions}, past.unknown) if past else self._reader.read(now)
-        )
-        return Transition(await before, await self._reader.read(after, new=self._new.uploaded))
+        later, config = {**now, **self._new.versions}, past.config if past else self.config
+        before = await self._reader.contents({**later, **past.versions} if past else now)
+        before |= self._reader.unreadable(past.unknown if past else ())
+        after = await self._reader.contents(later, self._new.uploaded)
+        # Consecutive groups of pages mostly have the same guards, and `Readers` remembers its answers.
+        if self._before.config is not config or self._before.files != before:
+            self._before = Readers(config, before, self._apps)
+        if self._after.files != after:
+            self._after = Readers(self.config, after, self._apps)
+        return self._before, self._after
 
     async def pages(
         self, names: Iterable[tuple[str, str]], past: Past | None = None
     ) -> AsyncIterator[Exposure]:
         """Yield the exposures of some pages, given as their names before and after the change."""
         for pairs in grouped(names, LOCATE_MAX_NAMES):
-            guards = await self.transition((name for pair in pairs for name in pair), past)
-            before = Readers(past.config if past else self.config, guards.before, self._apps)
-            after = Readers(self.config, guards.after, self._apps)
+            before, after = await self.readers(chain(*zip(*pairs, strict=True)), past)
             for name, new_name in pairs:
-                if (found := exposure_of(before, after, name, new_name)) and found.reach >= self._reach:
+                if found := exposure_of(before, after, name, new_name):
                     yield found
+                elif self._is_strict and widens(before, after, name):
+                    yield Exposure(name, name, next(iter(before.guards(name)), before.hiding_state(name)))
 
     async def all(
         self, arriving: Iterable[tuple[str, str]], is_leaving: Callable[[str], bool]
     ) -> AsyncIterator[Exposure]:
-        """Yield the exposures of the pages that are moved or stored, and of the apps and pages that stay."""
+        """Yield the exposures of the moved or stored pages, and of the backends and pages that stay."""
         changed = {*self._new.versions, *self._new.uploaded}
-        now = await self._reader.current_above(changed)
-        before = await self._reader.contents(now)
-        after = await self._reader.contents({**now, **self._new.versions}, self._new.uploaded)
-        removed_states = (it for it in changed if is_state(it) and not self._new.versions.get(it, 1))
-        folders = set(map(protected_folder, removed_states))
-        for name in sorted(it for it in changed if is_rules_file(it) and before.get(it) != after.get(it)):
-            old, new = before.get(name) or b"", after.get(name) or b""
-            # An unreadable guard blocks its pages, and a new one can give them other passwords.
-            is_closed = before.get(name, b"") is None
-            if is_closed or _protects(name, old) or (self._reach is Reach.LIMITED and _protects(name, new)):
-                folders.add(protected_folder(name))
-                async for found in self._app_paths(name, old, new):
-                    yield found
+        before, after = await self.readers(changed)
+        guards = {*before.password_rules, *(f"{site}/_redirects" for site, _, _ in before.denials)}
+        guards.update(it for it in changed if is_state(it) and it not in after.files)
+        guards.update(after.password_rules if self._is_strict else ())
+        edited = (it for it in guards & changed if before.files.get(it, b"") != after.files.get(it, b""))
+        folders = set(map(protected_folder, edited))
+        paths = sorted({it for folder in folders for it in before.examples(folder)})
+        before, after = await self.readers(paths)
+        for path in paths:
+            if source := lost_backend_guard(before, after, path):
+                yield Exposure(path, path, source)
         affected = (
             (old, new) for old, new in arriving
             if old != new or (folders and not folders.isdisjoint(folders_above(old)))
@@ -157,20 +168,29 @@ class Review:
             yield found
         for folder in sorted(it for it in folders if folders.isdisjoint(folders_above(it[:-1]))):
             async for listing in pages_of(self._client, folder, FILES | {Kind.RELEASE}):
-                names = (it.name for it in listing.records if not is_leaving(it.name))
                 async for found in self.pages(
-                    (it, it) for it in names if is_state(it) or kind_of(it) in FILES
+                    (it.name, it.name) for it in listing.records if not is_leaving(it.name)
                 ):
                     yield found
 
+    async def opened_copies(self, copies: Mapping[str, Record]) -> AsyncIterator[Exposure]:
+        """Yield the guarded files whose copies anyone could read. A copy may publish a private file."""
+        async for found in self.pages((it.name, name) for name, it in copies.items()):
+            if found.source and not is_state(found.source) and self._after.is_open(found.new_name):
+                yield found
+
     def served(self, names: Iterable[str]) -> Iterator[str]:
-        """Yield the names that visitors can read, unless a password, a release or a rule stops them."""
-        return filter(Readers(self.config, Guards({}), self._apps).serves, names)
+        """Yield the names that visitors can read, unless a guard or a release stops them."""
+        return filter(self._after.is_published, names)
 
     async def copied_secrets(self, copies: Iterable[tuple[Record, str]], folder: str) -> list[Hazard]:
         """Return the secrets that some stored files would publish under their new names in a folder."""
-        opened = (it for it in copies if any(self.served([it[1]])) and not any(self.served([it[0].name])))
-        files = ((new_name, StoredFile.of(record)) for record, new_name in opened)
+
+        def is_opened(old: str, new: str) -> bool:
+            is_revealed = is_hidden(old) and not is_hidden(new)
+            return self._after.is_published(new) and (is_revealed or not self._after.is_published(old))
+
+        files = ((name, StoredFile.of(it)) for it, name in copies if is_opened(it.name, name))
         return await secret_hazards_among(self._client, folder, files)
 
     async def ineffective(self, files: Mapping[str, bytes], names: Collection[str]) -> list[Hazard]:
@@ -187,13 +207,13 @@ class Review:
         candidates = set(names)
         for folder in {it[: it.rindex("/") + 1] for it in files}:
             candidates.update(it.name for it in (await self._client.listing(folder, kinds=FILES)).records)
-        after = Readers(self.config, (await self.transition(served := sorted(self.served(candidates)))).after)
-        exposed = [it for it in served if reach_of(after, it, Barrier.RULE) is Reach.PUBLIC]
+        _, after = await self.readers(served := sorted(self.served(candidates)))
+        exposed = list(filter(after.is_open, served))
         hazards = ineffective_passwords({**earlier, **files}, exposed)
-        for name in filter(is_password_file, files):
+        for name in (auth := parsed_passwords(files)):
             if not is_in_site(self.config.buckets, name):
                 cause, remedy = "its bucket is not a site", f"run `dws bucket set {top_folder(name)} --site`"
-                missed = list(filter(Guards({name: files[name]}).rule_for, exposed))
+                missed = [it for it in exposed if auth_rule_for(it, {name: auth[name]})]
             elif is_netlify_toml(name):
                 cause, remedy = "only a deploy applies it", "use `dws deploy`"
                 site, rule_files = name.rpartition("/")[0], filter(is_rules_file, candidates)
@@ -212,63 +232,54 @@ class Review:
         doubled = under_two_passwords(self.config, after) - under_two_passwords(self.config, before)
         return second_password_hazards(doubled)
 
-    async def unseen(self, names: Iterable[str]) -> list[Hazard]:
-        """Return a hazard if visitors get a deployed release instead of some of these pages."""
-        for group in grouped(names, LOCATE_MAX_NAMES):
-            # A rule file is judged like the files beside it.
-            pages = {f"{it}-" if is_rules_file(it) else it: it for it in group}
-            served = list(self.served(pages))
-            states = await self._client.stat({state for it in served for state in states_above(it)})
-            versions = {it.record.name: it.record.version for it in states if it}
-            guards = await self._reader.read(
-                {it: self._new.versions.get(it, versions[it]) for it in versions}
-            )
-            if hidden := list(islice(filter(guards.hiding_state, served), NAMED_MAX)):
-                site = protected_folder(guards.hiding_state(hidden[0]))
+    async def unseen(self, names: Iterable[str], within: str = "") -> list[Hazard]:
+        """Return a hazard if visitors get a deployed release instead of some of these pages.
+
+        Args:
+            within: If given, only the sites that contain this folder count.
+        """
+        async for states in self._hiding_states(names):
+            sites = {name: protected_folder(it) for name, it in states.items() if it}
+            if hidden := [it for it in sites if (within or it).startswith(sites[it])][:NAMED_MAX]:
+                site = sites[hidden[0]]
                 text = f"{site} is a deployed site, so visitors would not see a change of files such as"
-                shown = [pages[it] for it in hidden]
-                return [Hazard(ErrorReason.NO_EFFECT, text, shown, "deploy the site instead", ALLOW_UNSEEN)]
+                return [Hazard(ErrorReason.NO_EFFECT, text, hidden, "deploy the site instead", ALLOW_UNSEEN)]
         return []
+
+    async def withdraws(self, removed: Iterable[str]) -> bool:
+        """Return True if visitors can read any of some files, with or without a password."""
+        async for states in self._hiding_states(filter(is_served, removed)):
+            if not all(states.values()):
+                return True
+        return False
 
     async def protects(self) -> bool:
         """Return True if the change alters passwords, adds a blocking rule or replaces a site's releases."""
         changed = [it for it in (*self._new.versions, *self._new.uploaded) if self._has_visitors(it)]
-        before, after = await self.transition(changed)
-        old_denials, new_denials = (
-            {(name, it) for name, data in guards.redirects.items() for it in Rules.parse(data).denials}
-            for guards in (before, after)
-        )
-        changes_rules = before.password_rules != after.password_rules or bool(new_denials - old_denials)
+        before, after = await self.readers(changed)
+        changes_rules = before.password_rules != after.password_rules or bool(after.denials - before.denials)
         return changes_rules or any(map(is_state, changed))
+
+    async def _hiding_states(self, names: Iterable[str]) -> AsyncIterator[dict[str, str]]:
+        """Yield the published pages among some names in groups, each with the state that hides it or ""."""
+        for group in grouped(names, LOCATE_MAX_NAMES):
+            # A rule file is judged like the files beside it.
+            pages = {f"{it}-" if is_rules_file(it) else it: it for it in group}
+            served = list(filter(is_served, self.served(pages)))
+            states = [
+                it.record
+                for it in await self._client.stat({it for name in served for it in states_above(name)})
+                if it
+            ]
+            versions = {it.name: self._new.versions.get(it.name, it.version) for it in states}
+            readers = Readers(self.config, await self._reader.contents(versions))
+            yield {pages[it]: readers.hiding_state(it) for it in served}
 
     def _has_visitors(self, guard: str) -> bool:
         config, folder = self.config, protected_folder(guard)
         return bool(
             is_public(config, folder) or published_at(config, folder) or opened_examples(config, folder)
         )
-
-    async def withdraws_secret(self, removed: Iterable[str]) -> bool:
-        """Return True if a removal of a few public files includes a secret."""
-        names = list(islice(self.served(removed), _SEARCHED_REMOVALS_MAX + 1))
-        pages = await self._client.stat(names) if len(names) <= _SEARCHED_REMOVALS_MAX else []
-        files = [(it.record.name, StoredFile.of(it.record)) for it in pages if it and it.live_copies]
-        return bool(await secret_hazards_among(self._client, ROOT, files))
-
-    async def _app_paths(self, guard: str, old: bytes, new: bytes) -> AsyncIterator[Exposure]:
-        """Yield the paths of apps that lose the protection of a rule file."""
-        site = guard.rpartition("/")[0]
-        apps = tuple(it.removeprefix(site) for it in self._apps if it.startswith(f"{site}/"))
-        if is_password_file(guard):
-            [headers] = as_headers({guard: old}).values()
-            names = [site + it for it in (*apps, *sample_paths(headers)) if f"{it}/".startswith(apps)]
-        else:
-            names = [site + it for it in BlockingChange(old, new).opened_app_paths(apps)]
-        before, after = (Readers(self.config, it) for it in await self.transition(names))
-        for name in sorted(set(names)):
-            unblocked = Exposure(name, name, Barrier.RULE, guard, reach_of(after, name, Barrier.RULE))
-            found = exposure_of(before, after, name, name) if is_password_file(guard) else unblocked
-            if found and found.reach >= self._reach:
-                yield found
 
 
 class FileChange(Struct):
@@ -280,7 +291,7 @@ class FileChange(Struct):
     Attributes:
         stored: The new content, by page name. Only files with visitors are read.
         removed: These names are iterated several times.
-        copied: The source of each copy, by its new name. Like an upload, a copy is meant to be published.
+        copied: The source of each copy, by its new name.
         old_names: The name that the content of a renamed file had, by its new name.
         left_out: The hidden files and the configuration that belong to the stored files, but stay behind.
         is_leaving: Returns True for further removed files, none of which is a guard.
@@ -327,8 +338,8 @@ class FileChange(Struct):
         rules = await self._rule_files()
         uploaded = {it: rules[it] for it in rules.keys() & added if can_protect(it)}
         new = NewGuards(dict.fromkeys(filter(can_protect, removed), 0), {}, uploaded)
-        review = Review(client, config, await client.internal.app_paths(""), new, Reach.PUBLIC)
-        self._protects = await review.protects() or (not added and await review.withdraws_secret(removed))
+        review = Review(client, config, await client.internal.app_paths(""), new)
+        self._protects = await review.protects() or (not added and await review.withdraws(removed))
         served = list(review.served(added))
         heads = ((it, stored[it](HEAD_BYTES)) for it in served if it in stored)
         hazards = await client.internal.runner.offload(secret_hazards, heads)
@@ -337,6 +348,7 @@ class FileChange(Struct):
         is_leaving = self.is_leaving or (lambda name: name in leaving())
         arriving = ((self.old_names.get(it, it), it) for it in added)
         hazards += await exposure_hazards(review.all(arriving, is_leaving))
+        hazards += await exposure_hazards(review.opened_copies(self.copied))
         if released := [protected_folder(it) for it in new.versions if it.startswith(RESERVATIONS_PREFIX)]:
             hazards += await released_prefix_hazards(client, config, released, is_leaving)
         hazards += await review.ineffective(rules, served) + await review.second_passwords()
@@ -363,7 +375,8 @@ async def exposure_hazards(exposures: AsyncIterator[Exposure]) -> list[Hazard]:
         if len(first) == NAMED_MAX:
             break
     return [
-        exposure(f"{it}, which exposes files such as", "", list(first)) for it in islice(first.values(), 1)
+        exposure(f"{it}, which exposes files such as", "guard them in another way first", list(first))
+        for it in islice(first.values(), 1)
     ]
 
 
@@ -376,9 +389,3 @@ def _means_to_protect(name: str, data: bytes) -> bool:
         return NetlifyToml(data).may_protect
     checks = (restricts_access(name, data), skipped_blocks(name, data), sample_paths(data))
     return may_set_passwords(name) and any(checks)
-
-
-def _protects(name: str, data: bytes) -> bool:
-    if is_password_file(name):
-        return bool(passwords_in(name, data).folders)
-    return BlockingChange(data, b"").had_blocking_rules

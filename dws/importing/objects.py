@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.readers import Reach
 from dws.access.visibility import is_public
 from dws.backup.hiding import hide, reveal
 from dws.bulk.executor import Plan, execute
@@ -53,7 +52,7 @@ def objection(keys: KeyReader, plan: KeyPlan) -> str:
     if not states and not any(isinstance(it, Drop) for it in plan.changes):
         return ""
     # A file that an import brought may change its own password. A new one must not override another's.
-    reach = Reach.LATENT if plan.current else Reach.LIMITED
+    is_strict = not plan.current
     for wanted in states or [plan.top]:
         new = NewGuards({plan.name: 0})
         if wanted and not wanted.is_marker:
@@ -64,13 +63,13 @@ def objection(keys: KeyReader, plan: KeyPlan) -> str:
                     new = NewGuards(uploaded={plan.name: content.read()})
             except Unreadable as error:
                 return str(error)
-        if found := keys.client.internal.run(_first_exposure, new, reach):
+        if found := keys.client.internal.run(_first_exposure, new, is_strict):
             return f"{found}; change this file in dws if that is intended"
     return ""
 
 
-async def _first_exposure(client: ClientCalls, new: NewGuards, reach: Reach) -> str:
-    review = await Review.start(client, new, reach)
+async def _first_exposure(client: ClientCalls, new: NewGuards, is_strict: bool) -> str:
+    review = await Review.start(client, new, is_strict=is_strict)
     async for found in review.all((), lambda name: False):
         return str(found)
     return ""

@@ -3,19 +3,25 @@
 Reviews, listings, doctor and the console all ask `Readers`, for the state before a change and the one after.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cached_property
-from typing import NamedTuple
+from typing import Final, NamedTuple
+from urllib.parse import unquote
 
-from dws.access.basic_auth import PASSWORD_FILES, Passwords, password_files_for, states_above
-from dws.access.exposure import passwords_in
+from dws.access.basic_auth import AuthRule, auth_rule_for, password_files_for, states_above, unicode_forms
+from dws.access.exposure import is_redirects_file, is_served
+from dws.access.hidden_files import is_hidden
+from dws.access.password_lines import as_headers, parsed_passwords, sample_paths
 from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES, FolderRules, Redirect, Rules
+from dws.access.visibility import is_public
 from dws.errors import IntegrityError, Refused
+from dws.primitives.pasted import decode_text
 from dws.protocol.addresses import url_path
-from dws.protocol.names import folders_above, site_of
+from dws.protocol.names import folders_above, is_below, site_of
 from dws.protocol.releases import is_state, read_state
-from dws.protocol.urls import is_reserved, is_rules_file, name_of
+from dws.protocol.urls import HEALTH, INDEXES, STATE, SUFFIXES, is_reserved, is_rules_file, name_of
 from dws.routing.actions import Action, File, Forward, Respond
 from dws.routing.guards import Token
 from dws.routing.matcher import Files, Find, Match, Visit, match
@@ -24,6 +30,16 @@ from dws.routing.table import Backend, RouteTable, compile_table
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import password_prefix
 from dws.tenancy.records import Domain
+
+#: A summary is remembered for this many shapes of names.
+_SUMMARIES_MAX: Final = 10_000
+#: Shapes need a pass over the configuration, so the first names do without them.
+_UNSHAPED_NAMES: Final = 100
+_WORD: Final = re.compile(r"[^\W_]+")
+#: A word of a pattern that touches a wildcard or a placeholder, and so can match a part of a longer word.
+_FRAGMENT: Final = re.compile(r"(?<=\*)[^\W_]+|(?<![^\W_])[^\W_]+(?=\*|:\w)")
+#: Names that serving treats specially, whatever the rules say.
+_SPECIAL_NAMES: Final = (*INDEXES, *SUFFIXES.values(), "404.html", HEALTH, STATE)
 
 
 class Way(NamedTuple):
@@ -74,18 +90,34 @@ class Readers:
         self, config: ClusterConfig, files: Mapping[str, bytes | None] = {}, apps: Collection[str] = (),
         released: Collection[str] = (),
     ) -> None:  # fmt: skip
-        self.config = config
-        self._apps, self._released = list(map(Backend, apps)), released
-        self._auth = {
-            name: Passwords.closed("unreadable") if data is None else passwords_in(name, data)
-            for name, data in files.items()
-            if name.endswith(PASSWORD_FILES)
-        }
-        redirects = {name: data for name, data in files.items() if data and name.endswith("/_redirects")}
+        self.config, self.files = config, files
+        # Until an app has run, its domain hides the private files beside it. That is no lasting protection.
+        self._apps, self._released = [Backend(it, has_run=True) for it in apps], released
+        self._auth = parsed_passwords(files)
+        redirects = {name: data for name, data in files.items() if data and is_redirects_file(name)}
         self._rules = {name.rpartition("/")[0]: Rules.parse(data) for name, data in redirects.items()}
+        self.password_rules = {name: it.folders for name, it in self._auth.items() if it.folders}
+        """The passwords of each file that has any, by the start of their paths."""
+        self.denials = {(site, *it) for site, rules in self._rules.items() for it in rules.denials}
+        """The site, the origin and a sample path of each rule in `_redirects` with a status of 4xx."""
+        self._denying_origins = {origin for _, origin, _ in self.denials}
         hiding = (name for name, data in files.items() if is_state(name) and _hides_pages(data))
         self._hiding = {it for it in hiding if site_of(it) not in released}
         self._tables: dict[str, RouteTable] = {}
+        self._summaries: dict[tuple[str, bool], tuple[bool, list[str]]] = {}
+
+    def of_release(self, site: str) -> "Readers":
+        """Return who can read the releases of a site, apart from their own rule files."""
+        outer = {
+            name: it for name, it in self.files.items() if not (name.startswith(f"{site}/") or is_state(name))
+        }
+        return Readers(self.config, outer, [it.prefix for it in self._apps], [site])
+
+    def is_published(self, name: str) -> bool:
+        """Return True if a file needs no key and is no app's data. A guard or a release may still hide it."""
+        return is_public(self.config, name) and not (
+            is_rules_file(name) or any(is_below(name, it.prefix) for it in self._apps)
+        )
 
     def ways(self, name: str, *, is_named: bool = True) -> list[Way]:
         """Return the addresses that have a file, whether or not they let visitors read it.
@@ -100,19 +132,20 @@ class Readers:
 
     def is_open(self, name: str, *, is_named: bool = True) -> bool:
         """Return True if anyone can read a file at some address."""
-        return any(it.is_open for it in self.ways(name, is_named=is_named))
+        return self._summary(name, is_named)[0]
 
     def guards(self, name: str) -> list[str]:
         """Return the sources of a file's guards at all addresses, even if its folder is private."""
-        of_ways = (
-            source for it in self.ways(name) if not (it.host and it.is_private) for source in it.guards
-        )
-        return list(dict.fromkeys((*self.passwords(name), *of_ways)))
+        return self._summary(name, True)[1]
 
     def passwords(self, name: str) -> list[str]:
         """Return the sources of the passwords that belong to a file's name, and so hold at every address."""
         found = () if is_rules_file(name) else passwords_for(self.config, name, self._auth)
         return [it.source for it in found]
+
+    def file_password(self, name: str) -> AuthRule | None:
+        """Return the password that rule files give a file, even if another guard replaces that password."""
+        return auth_rule_for(name, self._auth) if self._auth else None
 
     def hiding_state(self, name: str) -> str:
         """Return the state of the site whose active release hides a stored file, or ""."""
@@ -128,7 +161,10 @@ class Readers:
         """
         table = self.table(host)
         unmet, name = table.rules.unmet(method, host, lambda _: ()) | PAUSED, name_of(table.root + path)
-        asking, answer = match(table, Visit(path, url_path(path), is_read=method == "GET", unmet=unmet)), None
+        # Many sites redirect plain HTTP, so it counts only if a refusal names it.
+        is_https = table.origin(False) not in self._denying_origins
+        visit = Visit(path, url_path(path), is_https=is_https, is_read=method == "GET", unmet=unmet)
+        asking, answer = match(table, visit), None
         try:
             while True:
                 question, answer = asking.send(answer), None
@@ -167,6 +203,60 @@ class Readers:
             found.setdefault(password_prefix(domain, ""), []).append(domain)
         return found
 
+    def examples(self, folder: str) -> Iterator[str]:
+        """Yield a name for each part of a folder that a rule or a setting treats differently.
+
+        The names keep their `*`. They stand in for unknown names, such as the paths of a backend.
+        """
+        for pattern in (f"{folder}*", *self._patterns):
+            start, star, rest = pattern.partition("*")
+            if start.startswith(folder) or (star and folder.startswith(start)):
+                yield max(start, folder, key=len) + star + rest
+
+    @cached_property
+    def _patterns(self) -> list[str]:
+        """The page names, with wildcards, of all settings, passwords and refusals."""
+        config = self.config
+        prefixes = [*config.private, *config.withheld, *(it for it, _ in config.passwords)]
+        prefixes += (it.prefix for it in self._apps)
+        patterns = [site + path for site, _, path in sorted(self.denials)]
+        for name, data in as_headers({it: data for it in self._auth if (data := self.files[it])}).items():
+            patterns += (name.rpartition("/")[0] + it for it in sorted(sample_paths(data)))
+        for name, bucket in config.buckets.items():
+            prefixes += (
+                f"/{name}/{it}" for it in ("", *bucket.public_prefixes, *bucket.public_despite_guards)
+            )
+            patterns += (f"/{name}/{it}" for it in bucket.public_patterns)
+        for root, domains in self.domains_by_root.items():
+            proxies = (it for domain in domains for it in config.proxies.get(domain.host, ()))
+            prefixes += (root, *(f"{root[:-1]}{it.path}/" for it in proxies))
+            rules = (it for domain in domains for it in domain.rules)
+            patterns += (root[:-1] + unquote(path) for it in rules for path in (it.path, *it.except_paths))
+        return [*patterns, *(f"{it}*" for it in prefixes)]
+
+    @cached_property
+    def _shape(self) -> Callable[[str], str]:
+        contents = (
+            unquote(decode_text(it)) for name, it in self.files.items() if it and is_redirects_file(name)
+        )
+        return _shaper((*_SPECIAL_NAMES, *self._patterns, *self._released, *self.files, *contents))
+
+    def _summary(self, name: str, is_named: bool) -> tuple[bool, list[str]]:
+        """Return whether a file is open, and its guards. The matcher is asked once for each shape of name."""
+        is_exact = (
+            len(self._summaries) < _UNSHAPED_NAMES
+            or is_rules_file(name)
+            or (not is_named and is_hidden(name))
+        )
+        key = (name if is_exact else self._shape(name)), is_named
+        if (found := self._summaries.get(key)) is None:
+            ways = self.ways(name, is_named=is_named)
+            of_ways = (source for it in ways if not (it.host and it.is_private) for source in it.guards)
+            found = any(it.is_open for it in ways), list(dict.fromkeys((*self.passwords(name), *of_ways)))
+            if len(self._summaries) < _SUMMARIES_MAX:
+                self._summaries[key] = found
+        return found
+
     def _files(self, question: Find, page: str, is_named: bool) -> Files:
         root, name = question.root, question.root + question.path
         sites = [it for it in self._released if name.startswith(f"{it}/")]
@@ -185,9 +275,87 @@ def lost_guard(before: Readers, after: Readers, name: str, new_name: str) -> str
     """
     if not (guards := before.guards(name)):
         return ""
-    if after.is_open(new_name):
+    # A redirect or a backend can hide the new name, but neither is a guard.
+    is_only_shadowed = name != new_name and not after.guards(new_name) and after.is_published(new_name)
+    if is_only_shadowed or after.is_open(new_name):
         return "" if before.is_open(name) else guards[0]
     return guards[0] if before.passwords(name) and not after.guards(new_name) else ""
+
+
+def lost_backend_guard(before: Readers, after: Readers, name: str) -> str:
+    """Return the source of a guard without which anyone would reach an app or a proxy at a name, or ""."""
+    for host, path in after.addresses(name):
+        way = after.way(host, path)
+        if way.is_open and type(way.action) is Forward and (guards := before.way(host, path).guards):
+            return guards[0]
+    return ""
+
+
+class Exposure(NamedTuple):
+    """Content that gains readers. `source` is the guard or the release state that it loses, or ""."""
+
+    name: str
+    new_name: str
+    source: str
+
+    def __str__(self) -> str:
+        if not self.source:
+            return f"visitors cannot read {self.name}, but {self.new_name} would be public"
+        if is_state(self.source):
+            return f"a deployed site hides {self.name} from visitors, but would not hide {self.new_name}"
+        return f"{self.name} would lose its guard ({self.source})"
+
+
+def exposure_of(before: Readers, after: Readers, name: str, new_name: str) -> Exposure | None:
+    """Return how content loses a guard or its privacy under its new name, or None.
+
+    A site's release state stands for the files of all its releases.
+    """
+    if is_state(name):
+        folder, before, after = (
+            f"{site_of(name)}/",
+            before.of_release(site_of(name)),
+            after.of_release(site_of(name)),
+        )
+        examples = dict.fromkeys((*before.examples(folder), *after.examples(folder)))
+        found = (exposure_of(before, after, it, it) for it in examples if is_served(it))
+        return next((Exposure(name, new_name, it.source) for it in found if it), None)
+    if not is_served(new_name):
+        return None
+    if source := lost_guard(before, after, name, new_name):
+        return Exposure(name, new_name, source)
+    if after.is_open(new_name) and not before.is_open(name):
+        source = before.hiding_state(name)
+        if source or (after.is_published(new_name) and not before.is_published(name)):
+            return Exposure(name, new_name, source)
+    return None
+
+
+def widens(before: Readers, after: Readers, name: str) -> bool:
+    """Return True if other rule files or releases give a file any new reader, even one with a password."""
+    if not is_served(name):
+        return False
+    if before.hiding_state(name) and not after.hiding_state(name):
+        return True
+    if (old := before.file_password(name)) is None:
+        return bool(before.denials and lost_guard(before, after, name, name))
+    new = after.file_password(name)
+    return new is None or (not new.error and bool(old.error or new.digests - old.digests))
+
+
+def _shaper(patterns: Iterable[str]) -> Callable[[str], str]:
+    """Return a function that blanks each word of a name that no pattern mentions.
+
+    All patterns treat two names of the same shape alike. No page name contains the blank, which is a NUL.
+    """
+    text = " ".join(unicode_forms(" ".join(patterns).lower()))
+    words, fragments = set(_WORD.findall(text)), set(_FRAGMENT.findall(text))
+
+    def blanked(found: re.Match[str]) -> str:
+        word = found[0].lower()
+        return found[0] if word in words or any(map(word.__contains__, fragments)) else "\0"
+
+    return lambda name: _WORD.sub(blanked, name)
 
 
 def _hides_pages(state: bytes | None) -> bool:

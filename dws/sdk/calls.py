@@ -391,7 +391,7 @@ class ClientCalls(ClientState):
         self, files: list[tuple[str, Path, int]], parts: int, timeout_s: float
     ) -> list[list[tuple[str, Path, int]]]:
         """Split an upload into the files that precede its `_headers` files, those files, and later stages."""
-        from dws.access.exposure import Transition, is_password_file, storing_stages
+        from dws.access.exposure import is_password_file, storing_stages
         from dws.access.site_rules import FILE_MAX_BYTES
         from dws.sdk.inputs.file_scan import PlannedFile
         from dws.sdk.stored_guards import GuardReader
@@ -401,17 +401,21 @@ class ClientCalls(ClientState):
             return [files, []]  # A single batch is atomic, so it needs no order.
         early: set[str] = set()
         if guards := [PlannedFile(*it) for it in files if is_password_file(it[0])]:
+            from dws.routing.readers import Readers, widens
+            from dws.tenancy.config import ClusterConfig
+
             new = await self._runner.offload(lambda: {it.name: it.head(FILE_MAX_BYTES + 1) for it in guards})
             reader, names = (
                 GuardReader(ClientCalls(self._runner, timeout_s=timeout_s), {}),
                 [it[0] for it in files],
             )
-            stored = await reader.current_above(names)
-            change = Transition(await reader.read(stored), await reader.read(stored, new=new))
-            if fits_one_batch and any(map(change.widens, names)):
+            stored = await reader.files_above(names)
+            before, after = Readers(ClusterConfig(), stored), Readers(ClusterConfig(), stored | new)
+            widened = [it for it in names if widens(before, after, it)]
+            if fits_one_batch and widened:
                 return [files, []]  # Only an atomic change keeps the old content from a new password.
             # A page whose password only changes must wait, or the old password would open its new content.
-            early = set(filter(change.exposes, names))
+            early = {it for it in widened if not after.file_password(it)}
         stages = storing_stages(lambda: (it for it in files if it[0] not in early), itemgetter(0))
         first, *middle, last = map(list, stages)
         # A `_redirects` file can hide pages too.

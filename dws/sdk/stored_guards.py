@@ -76,6 +76,10 @@ class GuardReader:
         contents = {name: await self._content(name, versions[name]) for name in names}
         return contents | {name: data for name, data in (new or {}).items() if self._applies(name)}
 
+    def unreadable(self, guards: Iterable[str]) -> dict[str, None]:
+        """Return those of some guards that apply, as files whose content is lost."""
+        return dict.fromkeys(filter(self._applies, guards))
+
     async def _content(self, name: str, version: int) -> bytes | None:
         """Return None if a guard is unreadable, and so blocks its pages."""
         name = self._origins.get((name, version), name)

@@ -7,6 +7,7 @@ refusal, or "" if it has made the change.
 import shutil
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import NamedTuple
@@ -215,12 +216,12 @@ def undo_command(scene, files, accepted):
 
 
 def undo(scene, files, accepted):
-    options = {"allow_unseen": False} | without_secrets(accepted)
+    options = without_secrets(accepted)
     return reason_of(lambda: scene.cluster.admin.undo(scene.undone, scene.first_at, **options))
 
 
 def console_undo(scene, files, accepted):
-    query = {"path": scene.undone, "to": scene.first_at, "allow_unseen": False} | accepted
+    query = {"path": scene.undone, "to": scene.first_at} | accepted
     if refusal := scene.console("GET", "undo", None, **query):
         return refusal
     plan = Api(scene.cluster.console, scene.token).ok("GET", "undo", **without_secrets(query))["plan"]
@@ -233,7 +234,7 @@ def first_version(scene, files):
 
 
 def restore(scene, files, accepted):
-    options = {"allow_unseen": False} | without_secrets(accepted)
+    options = without_secrets(accepted)
     return reason_of(lambda: scene.cluster.admin.restore_version(*first_version(scene, files), **options))
 
 
@@ -246,7 +247,7 @@ def restore_command(scene, files, accepted):
 
 def console_restore(scene, files, accepted):
     name, version = first_version(scene, files)
-    body = {"name": name, "version": format_version(version), "allow_unseen": False} | accepted
+    body = {"name": name, "version": format_version(version)} | accepted
     return scene.console("POST", "versions", msgspec.json.encode(body))
 
 
@@ -486,6 +487,28 @@ def test_undo_of_a_file_that_a_release_hides_needs_consent(shared_cluster, tmp_p
     assert shared_cluster.admin.get(f"{scene.prefix}/{path}") == OPEN[path]
 
 
+@pytest.mark.parametrize("front_end", UNDOS)
+def test_undo_around_a_site_also_removes_a_file_that_its_release_hides(shared_cluster, tmp_path, front_end):
+    (scene := Scene(shared_cluster, tmp_path)).deploy(OPEN)
+    scene.first_at = shared_cluster.admin.version_listing(scene.prefix, limit=1).now
+    shared_cluster.admin.put({f"{scene.prefix}/stolen": b"x"})
+    scene.undone = f"/{scene.name}/"
+    assert front_end(scene, OPEN, {}) == ""
+    assert shared_cluster.admin.stat([f"{scene.prefix}/stolen"]) == [None]
+
+
+def test_file_under_a_rule_of_its_domain_is_moved_and_copied_only_below_a_guard(shared_cluster, tmp_path):
+    admin, name = shared_cluster.admin, shared_cluster.bucket(public=False)
+    admin.put({f"/{name}/index.html": b"home", f"/{name}/staff/pay": b"pay"})
+    rules = [dws.Rule(path="/staff", block=True), dws.Rule(path="/hr", allow=("192.0.2.0/24",))]
+    admin.set_domain(admin.add_domain(f"{name}.test", to=name).host, rules=rules)
+    fs = Scene(shared_cluster, tmp_path).fs
+    for change in (fs.copy, fs.mv):
+        assert reason_of(partial(change, f"/{name}/staff/pay", f"/{name}/team/pay")) == "exposure"
+        assert reason_of(partial(change, f"/{name}/staff/pay", f"/{name}/hr/{change.__name__}")) == ""
+    assert reason_of(lambda: fs.mv(f"/{name}/hr/mv", f"/{name}/team/pay", **PUBLIC)) == ""
+
+
 def test_exemption_from_a_password_needs_consent(shared_cluster):
     admin, name = shared_cluster.admin, shared_cluster.bucket(public=False)
     admin.put({f"/{name}/hook": b"hook", f"/{name}/a": b"a"})
@@ -555,16 +578,16 @@ def test_fsspec_uploads_the_hidden_files_that_it_is_given_by_name(shared_cluster
     assert scene.surplus({}) == [f"{scene.prefix}/{it}" for it in names]
 
 
-SECRET_REMOVALS = (rm_command, fsspec_rm, console_delete, console_delete_folder)
+WITHDRAWALS = (rm_command, fsspec_rm, console_delete, console_delete_folder)
 #: The site before a change, the site after it, the front ends, and True if every host must have the change.
 WHILE_A_HOST_IS_AWAY = {
     "new password": (stored(OPEN), LOCKED, UPLOADS, True),
     "new blocking rule": (stored(OPEN), BLOCKED, UPLOADS, True),
     "restored password": (stored(LOCKED, {"_headers": b""}), LOCKED, UNDOS + RESTORES, True),
-    "removed secret": (stored(OPEN | DATABASE), OPEN, SECRET_REMOVALS, True),
+    "removed file": (stored(OPEN), HOME, WITHDRAWALS, True),
     "transaction": (stored(OPEN), LOCKED, (fsspec_transaction,), False),
     "unchanged password": (stored(LOCKED), LOCKED, UPLOADS, False),
-    "ordinary removal": (stored(HOME, OPEN), HOME, REMOVALS, False),
+    "ordinary update": (stored(HOME, OPEN), HOME, (mirror_command, mv_command, *UNDOS), False),
 }
 
 

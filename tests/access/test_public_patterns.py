@@ -4,11 +4,10 @@ import json
 
 import pytest
 
-from dws.access.exposure import Guards
 from dws.access.public_access import PublicAccess
-from dws.access.readers import Reach, Readers, exposure_of
 from dws.access.visibility import patterns_in, visibility
 from dws.primitives.printable import CONTROL
+from dws.routing.readers import Readers, exposure_of
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOCUMENT, Bucket, bucket_in, extra_of
@@ -67,5 +66,5 @@ def test_audit_entry_is_never_read_back_as_wider_access():
 )
 def test_deployed_site_is_exposed_if_a_new_pattern_can_match_its_files(before, after, is_exposed):
     state = "/b/s/_dws-releases/state"
-    found = exposure_of(*(Readers(config_with(it), Guards({})) for it in (before, after)), state, state)
-    assert (found and found.reach) == (Reach.PUBLIC if is_exposed else None)
+    found = exposure_of(*(Readers(config_with(it)) for it in (before, after)), state, state)
+    assert bool(found) == is_exposed

@@ -1,22 +1,17 @@
-"""Which bulk changes exclude and settle each other, and which pages count as exposed."""
+"""Which bulk changes exclude and settle each other, and what the audit log tells an undo."""
 
 from math import inf
 
 import msgspec
 import pytest
 
-from dws.access.exposure import Guards
-from dws.access.readers import Barrier, Reach, Readers, exposure_of
 from dws.bulk.record import BulkChange
 from dws.bulk.undo.audit import AuditTrail, affected_prefix, rewound
 from dws.protocol.limits import EXTRA_MAX_BYTES
+from dws.routing.readers import Readers
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.config import ClusterConfig, PasswordSetting
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket, Domain
-
-ANN, BOB = ({"/s/_headers": b"/*\n Basic-Auth: %s:one" % user} for user in (b"ann", b"bob"))
-BLOCKED = {"/s/_redirects": b"/a /404.html 404!"}
-DEPLOYED = {"/s/_dws-releases/state": None}
 
 
 @pytest.mark.parametrize(
@@ -57,35 +52,10 @@ def test_record_of_many_names_never_suggests_removing_their_whole_folder():
     assert len(msgspec.json.encode(record)) < EXTRA_MAX_BYTES
 
 
-def readers(guards=(), *, public=True, domain=False, password=False, apps=()):
+def public_bucket():
     config = ClusterConfig()
-    config.buckets["s"] = Bucket("s", public=public)
-    config.domains = {"s.test": Domain("s.test", "/s/")} if domain else {}
-    config.passwords = {("/s/", False): PasswordSetting("/s/")} if password else {}
-    return Readers(config, Guards(dict(guards)), apps)
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "expected"),
-    [
-        (readers(), readers(ANN), None),
-        (readers(ANN), readers(ANN), None),
-        (readers(ANN), readers(), (Barrier.PASSWORD_FILE, Reach.PUBLIC)),
-        (readers(ANN), readers(BOB), (Barrier.PASSWORD_FILE, Reach.LIMITED)),
-        (readers(ANN), readers(password=True), (Barrier.PASSWORD_FILE, Reach.LIMITED)),
-        (readers(ANN), readers(DEPLOYED), (Barrier.PASSWORD_FILE, Reach.LATENT)),
-        (readers(DEPLOYED), readers(), (Barrier.RELEASE, Reach.PUBLIC)),
-        (readers(BLOCKED), readers(), (Barrier.RULE, Reach.PUBLIC)),
-        (readers(BLOCKED), readers(public=False), None),
-        (readers(password=True), readers(), (Barrier.PASSWORD, Reach.PUBLIC)),
-        (readers(apps=["/s/"]), readers(), (Barrier.PRIVACY, Reach.PUBLIC)),
-        (readers(public=False), readers(public=False, domain=True), (Barrier.PRIVACY, Reach.PUBLIC)),
-        (readers(public=False), readers(DEPLOYED), (Barrier.PRIVACY, Reach.LIMITED)),
-    ],
-)
-def test_exposure_names_the_lost_barrier_and_its_reach(before, after, expected):
-    found = exposure_of(before, after, "/s/a", "/s/a")
-    assert (found and (found.barrier, found.reach)) == expected
+    config.buckets["s"] = Bucket("s", public=True)
+    return config
 
 
 @pytest.mark.parametrize(
@@ -100,15 +70,15 @@ def test_exposure_names_the_lost_barrier_and_its_reach(before, after, expected):
 )
 def test_bucket_that_was_made_public_had_the_visibility_of_its_previous_entry(earlier, was_public):
     first, second = (AuditEntry(50.0, "", "bucket set", "s", it) for it in (earlier, "public"))
-    then = rewound(readers().config, list(filter(affected_prefix, [first])), [second])
-    assert Readers(then, Guards({})).serves("/s/a") == was_public
+    then = rewound(public_bucket(), list(filter(affected_prefix, [first])), [second])
+    assert Readers(then).is_open("/s/a") == was_public
 
 
 @pytest.mark.parametrize(("detail", "was_protected"), [("first user ann", False), ("user ann", True)])
 def test_password_may_be_older_than_the_audit_log_unless_its_entry_calls_it_the_first(detail, was_protected):
     changes = [("password set", detail), ("password rm", "all users")]
     later = [AuditEntry(50.0, "", action, "/s/", text) for action, text in changes]
-    assert bool(rewound(readers().config, [], later).passwords) == was_protected
+    assert bool(rewound(public_bucket(), [], later).passwords) == was_protected
 
 
 def test_undo_names_the_change_of_a_domains_second_proxy():

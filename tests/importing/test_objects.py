@@ -240,9 +240,9 @@ def test_rule_file_cannot_end_the_password_of_a_site(sides):
     it.put("in/page", b"secret")
     assert it.run() == {}
     it.put("_headers", b"/*\n  X-Frame-Options: DENY\n")
-    assert "would lose its password" in it.run()["_headers"]
+    assert "would lose its guard" in it.run()["_headers"]
     it.call("delete_object", Key="_headers")
-    assert "would lose its password" in it.run()["_headers"]
+    assert "would lose its guard" in it.run()["_headers"]
     assert it.visit("in/page") is None
 
 

@@ -12,7 +12,6 @@ from posixpath import basename
 from msgspec.structs import replace
 
 from dws.access.exposure import Stage, can_protect
-from dws.access.readers import Reach
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit, Copy, Remove, Revise
 from dws.bulk.executor import EditPlan, fit_to_quota
@@ -143,7 +142,7 @@ async def plan_move(
             raise OverBound(f"{move.source} has more than {max_files:,} files; move its folders one by one")
     if not (plan.count or earlier):
         raise NotFound(f"no such file or folder: {move.source.removesuffix('/')}")
-    review = await Review.start(client, plan.new_guards, Reach.LIMITED)
+    review = await Review.start(client, plan.new_guards)
     rules.check_config(move, review.config)
     await _check_target(client, move)
     await _check(client, plan, review, move.includes)
@@ -169,7 +168,7 @@ async def plan_renames(client: ConfigCalls, move: Move, names: Mapping[str, str]
             plan.add(
                 moved, name, target, has_arrived=rules.is_copy(moved, target) and moved.name not in outdated
             )
-    review = await Review.start(client, plan.new_guards, Reach.LIMITED)
+    review = await Review.start(client, plan.new_guards)
     await _check(client, plan, review, names.__contains__)
     return plan
 
@@ -212,11 +211,10 @@ async def _check_target(client: ConfigCalls, move: Move) -> None:
 
 async def _check(client: ConfigCalls, plan: Plan, review: Review, is_moved: Callable[[str], bool]) -> None:
     folder = plan.move.target.rpartition("/")[0] + "/"
-    if ALLOW_PUBLIC in plan.move.consent.options:
+    is_accepted = ALLOW_PUBLIC in plan.move.consent.options
+    if not (hazards := [] if is_accepted else await exposure_hazards(review.all(plan.copies(), is_moved))):
         copies = ((it.record, it.name) for it in plan.edits if isinstance(it, Copy))
         hazards = await review.copied_secrets(copies, folder)
-    else:
-        hazards = await exposure_hazards(review.all(plan.copies(), is_moved))
     # A file that a release hides already loses nothing by a new name.
     if not await review.unseen(name for name, _ in plan.copies()):
         hazards += await review.unseen(new_name for _, new_name in plan.copies())

@@ -9,12 +9,11 @@ from itertools import chain, islice
 from msgspec.structs import replace
 
 from dws.access.exposure import Stage, can_protect
-from dws.access.readers import Reach
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit
 from dws.bulk.executor import EditPlan, Stages, execute
 from dws.bulk.record import BulkChange
-from dws.bulk.review import ALLOW_UNSEEN, NewGuards, Review
+from dws.bulk.review import NewGuards, Review
 from dws.bulk.undo.guards import unreviewed_files
 from dws.bulk.undo.plan import UndoChange, are_same, change_for, fences_for, schedule_of
 from dws.bulk.undo.survey import UndoReport, UndoResult, UndoSurvey, check_version_restore, former_apps_of
@@ -63,9 +62,7 @@ class _Undo(EditPlan):
         if changes := self.result.changes:
             self.audit = "undo", f"to {time_text(self.undone_to)}, {counted(len(changes), 'file')}"
         await reserve_again(client, self._survey.former_apps)
-        self.edits = await client.internal.runner.offload(
-            schedule_of, changes, fences, self._survey.transition
-        )
+        self.edits = await client.internal.runner.offload(schedule_of, changes, fences, self._survey.readers)
         for stage in Stage:
             yield self.edits.batches(stage)
         for name, version in fences.items():
@@ -78,7 +75,7 @@ async def _require_harmless(
     client: ClientCalls, target: str, changes: Collection[UndoChange], consent: Consent
 ) -> None:
     """Raise Unsafe if some changes would publish a secret, or a release would hide them from visitors."""
-    review = await Review.start(client, NewGuards(), Reach.PUBLIC)
+    review = await Review.start(client, NewGuards())
     is_page = any(it.name == target for it in islice(changes, 1))
     folder = (target.rpartition("/")[0] if is_page else target.removesuffix("/")) + "/"
     pages = (it for it in changes if it.version and not (it.is_relisted or is_in_releases(it.name)))
@@ -89,8 +86,9 @@ async def _require_harmless(
     released = [it for site in sites for it in (await unreviewed_files(client, site, planned)).items()]
     served = (it for it in chain(files, released) if any(review.served([it[0]])))
     hazards = await secret_hazards_among(client, folder, served)
-    if ALLOW_UNSEEN not in consent.options and not any(is_in_releases(it.name) for it in changes):
-        hazards += await review.unseen(it.name for it in changes)
+    # An undo of a wider folder, as after a theft, also cleans up the files that a release hides.
+    if target != ROOT and not any(is_in_releases(it.name) for it in changes):
+        hazards += await review.unseen((it.name for it in changes), within=folder)
     require_accepted(hazards, consent.within(folder))
 
 
@@ -107,7 +105,7 @@ async def run_restore(
             await reserve_again(client, await former_apps_of(client, name, [change_for(found)]))
     if not dry_run:
         guards = NewGuards({name: version} if can_protect(name) else {})
-        protects = guards.versions and await (await Review.start(client, guards, Reach.PUBLIC)).protects()
+        protects = guards.versions and await (await Review.start(client, guards)).protects()
         await client.revise([Step(Action.RESTORE, name, version)])
         if protects:
             await require_in_force(client.internal.runner)
@@ -166,7 +164,7 @@ class UndoCalls(HistoryCalls, VersionCalls):
         self, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
         on_progress: OnProgress = None, expected: Sequence[UndoChange] | None = None,
         max_changes: int | None = None, allow_public: bool = False,
-        on_plan: Callable[[UndoResult], None] | None = None, allow_unseen: bool = True,
+        on_plan: Callable[[UndoResult], None] | None = None, allow_unseen: bool = False,
         allow_secret: Sequence[str] = (),
     ) -> UndoResult:  # fmt: skip
         """Bring a page or folder back to a time: restore what it had, and remove what was added since.
@@ -181,7 +179,7 @@ class UndoCalls(HistoryCalls, VersionCalls):
             max_changes: Raise OverBound, and change no page, if there are more changes.
             allow_public: Do not raise Refused if a page that was private or protected would be public.
             on_plan: Called before any change, with what a dry run would return.
-            allow_unseen: Pass False to raise Unsafe if visitors get a deployed release instead of the pages.
+            allow_unseen: Undo files within a deployed site, although visitors get its release instead.
             allow_secret: The files that may be published again although they look like secrets.
         """
         report = await run_undo(
@@ -194,7 +192,7 @@ class UndoCalls(HistoryCalls, VersionCalls):
 
     async def restore_version(
         self, name: str, version: int, *, dry_run: bool = False, allow_public: bool = False,
-        allow_unseen: bool = True, allow_secret: Sequence[str] = (),
+        allow_unseen: bool = False, allow_secret: Sequence[str] = (),
     ) -> None:  # fmt: skip
         """Make a kept version of a page current again. `dry_run` only checks that this is possible.
 

@@ -4,21 +4,9 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import Final
 
-from dws.access.basic_auth import password_files_for
-from dws.access.comparison import Comparison
-from dws.access.exposure import (
-    Transition,
-    can_protect,
-    guarded_prefix,
-    is_password_file,
-    may_protect,
-    protected_folder,
-)
-from dws.access.readers import Barrier, Reach
-from dws.access.site_rules import FILE_MAX_BYTES
-from dws.access.visibility import Visibility, is_public, published_at, visibility
+from dws.access.exposure import can_protect, guarded_prefix, is_served, may_protect, protected_folder
+from dws.access.visibility import Visibility, published_at, visibility
 from dws.bulk.claim import BulkCalls
 from dws.bulk.review import NewGuards, Past, Review, exposure_hazards
 from dws.bulk.undo.audit import AuditTrail
@@ -41,20 +29,16 @@ from dws.protocol.releases import (
     read_state,
     state_name,
 )
+from dws.protocol.urls import is_rules_file
+from dws.routing.readers import Readers, lost_guard
 from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.publication import StoredFile
-from dws.sdk.stored_guards import guards_above
-from dws.tenancy.config import ClusterConfig, is_in_site
+from dws.sdk.stored_guards import GuardReader, guards_above
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT
-
-_CAUSES: Final = {
-    Barrier.PASSWORD_FILE: ("it had a password from {guard}", "bring that file back first"),
-    Barrier.RULE: ("a rule in {guard} blocked it", "bring that file back first"),
-    Barrier.RELEASE: ("a release hid it", "undo the whole site {site}"),
-}
 
 #: Returns the content of a file of a release, given its digest.
 ReadBlob = Callable[[bytes], Awaitable[bytes]]
@@ -72,15 +56,15 @@ class UndoGuards:
         self._at = at
         self._changes = changes
         self._changed = {it.name: it.version for it in changes if can_protect(it.name) and not it.is_relisted}
-        self._review = Review(client, config, apps, NewGuards(self._changed), Reach.LATENT)
+        self._review = Review(client, config, apps, NewGuards(self._changed))
 
     @cached_property
     def _planned(self) -> Mapping[str, int]:
         return SpilledMap(list[tuple[str, int]], ((it.name, it.version) for it in self._changes))
 
-    async def transition(self, names: Iterable[str]) -> Transition | None:
-        """Return the guards of some pages before and after the undo, or None if the undo changes no guard."""
-        return await self._review.transition(names) if self._changed else None
+    async def readers(self, names: Iterable[str]) -> tuple[Readers, Readers] | None:
+        """Return who can read some pages before and after the undo, or None if the undo changes no guard."""
+        return await self._review.readers(names) if self._changed else None
 
     async def protects(self) -> bool:
         return await self._review.protects()
@@ -110,7 +94,8 @@ class UndoGuards:
             ((it.name, it.name) for it in self._changes if it.version), past
         ):
             name, guard = found.name, found.source
-            if found.barrier in (Barrier.PRIVACY, Barrier.PASSWORD):
+            # Any other source is a setting, which may have ended before the version did.
+            if not guard.startswith("/"):
                 if name not in ended_at or trail.was_open(config, name, ended_at[name]):
                     continue
                 cause, remedy = (
@@ -119,10 +104,10 @@ class UndoGuards:
                 )
             elif guard in closed:
                 cause, remedy = f"{guard} may have protected it, and is lost", "protect the file first"
+            elif is_state(guard):
+                cause, remedy = "a release hid it", f"undo the whole site {guarded_prefix(guard)}"
             else:
-                cause, remedy = (
-                    it.format(guard=guard, site=guarded_prefix(guard)) for it in _CAUSES[found.barrier]
-                )
+                cause, remedy = f"{guard} guarded it", "bring that file back first"
             shown = guarded_prefix(name) or name
             raise Unsafe([exposure(f"{shown} would come back unprotected, but {cause}", remedy)])
 
@@ -142,12 +127,10 @@ class UndoGuards:
                 await self._check_pages([*(it.name for it in reply.versions), *(reply.forgotten or ())])
 
     async def check_ended_rules(self) -> None:
-        """Raise Unsafe if the undo ends a password or a blocking rule, so that anyone can read some pages."""
+        """Raise Unsafe if the undo ends a password or a blocking rule of pages that stay."""
         # `check_restored` judges the pages that get their earlier content back.
         exposures = self._review.all((), lambda name: name in self._planned)
-        ended = (
-            it async for it in exposures if it.reach is Reach.PUBLIC and it.barrier is not Barrier.RELEASE
-        )
+        ended = (it async for it in exposures if not is_state(it.source))
         if (hazards := await exposure_hazards(ended)) and not await self._is_resumed():
             raise Unsafe(hazards)
 
@@ -161,7 +144,7 @@ class UndoGuards:
         """Raise Refused if the undo ends a release, and a newer domain would then serve private files."""
         if not (states := {it: version for it, version in self._changed.items() if is_state(it)}):
             return
-        _, after = await self._review.transition(())
+        _, after = await self._review.readers(())
         for state in (it for it in states if not after.hiding_state(guarded_prefix(it))):
             await check_unpublished(self._client, guarded_prefix(state), self._planned, self._at)
 
@@ -171,8 +154,10 @@ class UndoGuards:
             site, version = site_of(name), self._planned[name]
             earlier = read_state(await self._client.get(name, version=version)) if version else None
             if paths := await opened_paths(self._client, site, earlier, self._planned):
-                text = f"{site}{paths[0]} would lose the password that the live release gives it"
-                remedy = f"use `dws rollback {site}/`, which keeps it, or run `dws password set` first"
+                text = (
+                    f"{site}{paths[0]} would lose the password or the refusal that the live release gives it"
+                )
+                remedy = f"use `dws rollback {site}/`, which keeps passwords, or run `dws password set` first"
                 raise Unsafe([exposure(text, remedy)])
 
     async def republication_warnings(self) -> list[str]:
@@ -230,22 +215,17 @@ async def opened_paths(
     client: ClientCalls, site: str, earlier: SiteState | None, planned: Mapping[str, int],
     read_earlier: ReadBlob | None = None,
 ) -> list[str]:  # fmt: skip
-    """Return the paths that would lose their password and become public if `earlier` were restored.
+    """Return the paths that would lose a guard of the active release if `earlier` were restored.
 
     Args:
         planned: As in `check_unpublished`.
         read_earlier: Reads the files of the earlier release, if they are not in the cluster.
     """
     read = _blob_reader(client, site, planned)
-
-    async def stored_password_files(names: Iterable[str]) -> dict[str, bytes]:
-        files = (it for it in names if is_password_file(it) and is_in_site(config.buckets, it))
-        return {it: await client.get(it, version=planned.get(it, 0), end=FILE_MAX_BYTES + 1) for it in files}
-
     manifest = earlier.current.manifest if earlier and earlier.current else b""
     try:
         live = read_state(await client.get(state_name(site))).current
-        if live is None or live.is_open or live.manifest in (b"", manifest):
+        if live is None or live.manifest in (b"", manifest):
             return []
         _, before = await _release_files(site, live.manifest, read)
     except (IntegrityError, NotFound, Unavailable):
@@ -253,22 +233,26 @@ async def opened_paths(
     if not before:
         return []
     config = (await client.internal.config()).with_private(())
+    reader = GuardReader(client, config.buckets)
+
+    async def stored(names: Iterable[str]) -> dict[str, bytes | None]:
+        versions = await reader.current_above(names)
+        versions |= {name: it for name, it in planned.items() if can_protect(name)}
+        return await reader.contents({name: it for name, it in versions.items() if is_rules_file(name)})
+
+    outer = {name: it for name, it in (await stored([f"{site}/"])).items() if not name.startswith(f"{site}/")}
     names: Iterable[str]
     if manifest:
-        names, after = await _release_files(site, manifest, read_earlier or read)
+        names, own = await _release_files(site, manifest, read_earlier or read)
+        after = Readers(config, outer | own, released=[site])
     else:
         names = plain = SpilledList(list[str])
         async for listing in pages_of(client, f"{site}/", FILES):
             plain.extend(it.name for it in listing.records if it.name not in planned)
         plain.extend(name for name, version in planned.items() if version and name.startswith(f"{site}/"))
-        after = await stored_password_files(names)
-    above = (it.record.name for it in await client.stat(password_files_for(site)) if it and site)
-    outer = await stored_password_files([name for name in above if planned.get(name) != 0])
-    comparison = Comparison(config, site, outer, before, after)
-    for name in names:
-        if may_protect(state_name(site), name):
-            comparison.add(name.removeprefix(site))
-    return sorted(path for path in comparison.unprotected if is_public(config, site + path))
+        after = Readers(config, await stored(names))
+    now = Readers(config, outer | before, released=[site])
+    return sorted(it.removeprefix(site) for it in names if is_served(it) and lost_guard(now, after, it, it))
 
 
 async def returning_paths(client: ClientCalls, site: str, planned: Mapping[str, int]) -> set[str]:
@@ -311,9 +295,9 @@ async def unreviewed_files(
 
 
 async def _release_files(site: str, manifest: bytes, read: ReadBlob) -> tuple[list[str], dict[str, bytes]]:
-    """Return the names of a release's files, and the content of its password files."""
+    """Return the names of a release's files, and the content of its rule files."""
     files = {site + path: file for path, file in (await _files_of(manifest, read)).items()}
-    return list(files), {name: await read(files[name].digest) for name in files if is_password_file(name)}
+    return list(files), {name: await read(files[name].digest) for name in files if can_protect(name)}
 
 
 async def _files_of(manifest: bytes, read: ReadBlob) -> dict[str, File]:

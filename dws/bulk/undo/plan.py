@@ -10,10 +10,11 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.exposure import Stage, Transition
+from dws.access.exposure import Stage
 from dws.bulk.edits import Revise, Schedule, usual_stage
 from dws.protocol.messages import ABSENT, ANY, Action, PageVersion
 from dws.protocol.names import FENCE, is_in_releases, site_of
+from dws.routing.readers import Readers, widens
 from dws.runtime.spill import Sorter, SpilledList
 
 _PAGE_STAGES: Final = tuple(it for it in Stage if it is not Stage.NONCURRENT_VERSIONS)
@@ -69,25 +70,25 @@ def fences_for(changes: Iterable[UndoChange]) -> set[str]:
 
 
 def schedule_of(
-    changes: Iterable[UndoChange], fences: Mapping[str, int], guards: Transition | None = None
+    changes: Iterable[UndoChange], fences: Mapping[str, int], readers: tuple[Readers, Readers] | None = None
 ) -> Schedule:
     """Return the edits of an undo. Changes of pages that fit in one batch are one atomic stage.
 
     Args:
         fences: The version of each site's fence.
-        guards: The guards before and after the undo, if it changes any.
+        readers: Who can read the pages before and after the undo, if it changes any guard.
     """
     # The catalog stores the locations of one version in one place.
     changes = Sorter(list[UndoChange], lambda change: change.version or change.current, changes)
     edits = _scheduled(changes, fences, None)
-    if not edits.join_if_atomic(*_PAGE_STAGES) and guards is not None:
-        edits = _scheduled(changes, fences, guards)
+    if not edits.join_if_atomic(*_PAGE_STAGES) and readers is not None:
+        edits = _scheduled(changes, fences, readers)
         edits.join_if_atomic(*_GUARD_STAGES)
     return edits
 
 
 def _scheduled(
-    changes: Iterable[UndoChange], fences: Mapping[str, int], guards: Transition | None
+    changes: Iterable[UndoChange], fences: Mapping[str, int], readers: tuple[Readers, Readers] | None
 ) -> Schedule:
     edits = Schedule(SpilledList)
     for change in changes:
@@ -97,8 +98,8 @@ def _scheduled(
             continue
         stage = usual_stage(name, is_removal=not change.version)
         # Today's content goes before the guards change, wherever that change gives it more readers.
-        if guards and current and stage is Stage.NEW_PAGES and _opens(guards, name):
-            if _opens(Transition(guards.after, guards.before), name):
+        if readers and current and stage is Stage.NEW_PAGES and widens(*readers, name):
+            if widens(readers[1], readers[0], name):
                 # The old and the new version need different passwords, so the page is removed in between.
                 edits.add(Revise(name, current, Action.REMOVE), Stage.OLD_PAGES)
                 current = ABSENT
@@ -110,7 +111,3 @@ def _scheduled(
             Revise(name, current, action, change.version, (fence, fences[fence]) if fence else None), stage
         )
     return edits
-
-
-def _opens(guards: Transition, name: str) -> bool:
-    return guards.widens(name) or bool(guards.lost_rule(name, name))

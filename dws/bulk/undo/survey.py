@@ -11,7 +11,6 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.exposure import Transition
 from dws.bulk.undo.audit import AuditTrail
 from dws.bulk.undo.guards import UndoGuards
 from dws.bulk.undo.plan import UndoChange, change_for
@@ -31,6 +30,7 @@ from dws.protocol.names import (
     site_of,
 )
 from dws.protocol.releases import blob_name, is_state, missing_blobs, read_manifest, read_state, state_name
+from dws.routing.readers import Readers
 from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import SKEW_S
@@ -111,8 +111,8 @@ class UndoSurvey:
         self._max_changes = max_changes
         self._ended_at: Mapping[str, float] = {}
         self._expiring: Mapping[str, LifecycleRule] = {}
-        self.transition: Transition | None = None
-        """The guards before and after the changes that were last found, if those affect any."""
+        self.readers: tuple[Readers, Readers] | None = None
+        """Who can read the pages before and after the changes that were last found, if a guard changes."""
         self.protects = False
         self.former_apps: list[str] = []
         """The app prefixes that must be reserved again before those changes are made."""
@@ -149,9 +149,9 @@ class UndoSurvey:
             await guards.check_new_domains()
             await guards.check_live_passwords()
             await guards.check_ended_rules()
-        self.transition = await guards.transition(it.name for it in changes)
+        self.readers = await guards.readers(it.name for it in changes)
         self.protects = await guards.protects()
-        if self.transition and (files := self.transition.changed_passwords()):
+        if self.readers and (files := _changed_passwords(*self.readers)):
             warnings.append(f"the passwords in {names_text(files)} end, or go back to those of that time")
         await self._add_deleted_versions(changes, skipped)
         if left and not changes:
@@ -277,6 +277,12 @@ async def _audit_trail(
         async for record in pages_of(client, AUDIT_PREFIX).records():
             trail.add_access_change(entry_of(record))
     return trail
+
+
+def _changed_passwords(before: Readers, after: Readers) -> list[str]:
+    """Return the files in which a password is removed or replaced."""
+    old, new = before.password_rules, after.password_rules
+    return sorted(it for it in old if not old[it].items() <= new.get(it, {}).items())
 
 
 def _state_of(name: str) -> str:

@@ -143,13 +143,10 @@ def test_outdated_precompressed_file_stays_unused(shop):
     ({"a": b"1"}, "a", "_dws-releases/state", 400, "reserved", None),
     ({"a/" + "x" * 900: b"1"}, "a/", "b" * 900 + "/", 400, "bytes long", None),
     ({"a": b"1"}, "gone", "b", 404, "no such file", None),
-    (PROTECTED, "a/pay", "pay", 409, "would lose its password", "allow_public"),
-    (PROTECTED, "a/_headers", "b/_headers", 409, "a/pay would lose its password", "allow_public"),
-    ({"_headers": b"/a" + PASSWORD, "a/pay": b"1"}, "a/", "b/", 409, "lose its password", "allow_public"),
+    (PROTECTED, "a/pay", "pay", 409, "would lose its guard", "allow_public"),
+    (PROTECTED, "a/_headers", "b/_headers", 409, "a/pay would lose its guard", "allow_public"),
+    ({"_headers": b"/a" + PASSWORD, "a/pay": b"1"}, "a/", "b/", 409, "lose its guard", "allow_public"),
     ({"_headers": b"/a" + PASSWORD}, "_headers", "old.txt", 409, "would be public", "allow_public"),
-    (PROTECTED | {"b/_headers": b"/*\n  Basic-Auth: bob:x\n"}, "a/pay", "b/pay", 409, "lose", "allow_public"),
-    ({"_headers": b"/a" + PASSWORD, "a/pay": b"1", "new": b"/*\n  Basic-Auth: bob:x\n"}, "new", "a/_headers",
-     409, "a/pay would lose its password", "allow_public"),
 ], ids=lambda value: str(value)[:20])  # fmt: skip
 def test_refused_move_changes_nothing(shop, files, source, target, status, text, option):
     shop.put(files)

@@ -4,10 +4,12 @@ from itertools import product
 
 import pytest
 
-from dws.access.exposure import Guards, Stage, Transition
+from dws.access.exposure import Stage
 from dws.bulk.edits import steps_of
 from dws.bulk.undo.plan import UndoChange, fences_for, schedule_of
 from dws.protocol.messages import Action, Step
+from dws.routing.readers import Readers
+from dws.tenancy.config import ClusterConfig
 
 RELEASES = "/s/_dws-releases/"
 
@@ -50,17 +52,20 @@ def test_no_undo_batch_exposes_protected_content_to_new_readers(monkeypatch: pyt
     contents = {1: b"", 2: b"/*\n Basic-Auth: ann:one", 3: b"/*\n Basic-Auth: bob:two"}
     files = ("/s/_headers", "/s/d/_headers")
 
-    def guards(state: dict[str, int]) -> Guards:
-        return Guards({name: contents[state[name]] for name in files if state[name]})
+    def guards(state: dict[str, int]) -> Readers:
+        return Readers(ClusterConfig(), {name: contents[state[name]] for name in files if state[name]})
 
     for old, new in product(product(range(4), repeat=2), repeat=2):
         then = dict(zip(files, old, strict=True)) | {"/s/d/replaced": 8, "/s/d/removed": 8, "/s/d/added": 0}
         now = dict(zip(files, new, strict=True)) | {"/s/d/replaced": 9, "/s/d/removed": 0, "/s/d/added": 9}
         own = {8: guards(then), 9: guards(now)}
         changes = [UndoChange(it, then[it], now[it], 0) for it in now if then[it] != now[it]]
-        for batch in (it for stage in stages_of(changes, {}, Transition(own[9], own[8])) for it in stage):
+        for batch in (it for stage in stages_of(changes, {}, (own[9], own[8])) for it in stage):
             assert all(now[step.name] == step.condition for step in batch)
             now |= {step.name: step.version for step in batch}
             for name in (it for it in now if now[it] in own):
-                assert own[now[name]].rule_for(name) in (None, guards(now).rule_for(name)), (old, new)
+                assert own[now[name]].file_password(name) in (None, guards(now).file_password(name)), (
+                    old,
+                    new,
+                )
         assert now == then

@@ -217,7 +217,7 @@ def test_command_that_ends_a_stored_password_asks_or_is_refused(shop: Shop, way:
         assert "continue anyway?" in command(*arguments, input="n\n", check=False).stderr
         assert shop.visit() == 401
     refusal = command(*arguments, "-y", input="#", check=False)
-    assert refusal.exit_code == 8 and f"{shop.prefix}/index.html would lose its password" in refusal.stderr
+    assert refusal.exit_code == 8 and f"{shop.prefix}/index.html would lose its guard" in refusal.stderr
     assert shop.visit() == 401
     command(*arguments, "-y", "--allow-public", input="#")
     assert shop.visit() == "one"

@@ -252,7 +252,7 @@ def test_console_asks_before_it_publishes_a_secret_or_ends_a_password(signed_in,
     console.go("files", name=f"{bucket}_headers")
     console.click("Delete")
     console.confirm("Delete")
-    console.sees("would lose its password")
+    console.sees("would lose its guard")
     console.photograph("delete-password-file")
     assert any(client.stat([f"{bucket}_headers"]))
     console.dismiss()

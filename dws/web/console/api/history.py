@@ -51,13 +51,15 @@ class _Versions(Named):
     cursor: str = ""
 
 
-class _Version(Accepting):
+class _Version(Accepting, kw_only=True):
     name: str
     version: str
+    allow_unseen: bool = False
 
 
-class _Moment(FolderChange):
+class _Moment(FolderChange, kw_only=True):
     to: Annotated[float, Meta(ge=0, le=TIME_MAX)]
+    allow_unseen: bool = False
 
 
 class _Undo(_Moment, kw_only=True):
