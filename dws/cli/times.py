@@ -1,7 +1,7 @@
 """Parsers for options that take a duration, a point in time, a size or a page version.
 
 If a parser is an option's `type`, click turns its ValueError into a usage error that names the option.
-Each parser warns of a value that may have been meant in another unit.
+A period that may have been meant in months is refused. Other doubtful units cause a warning.
 """
 
 import re

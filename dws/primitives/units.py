@@ -79,10 +79,10 @@ def _duration_parts(text: str) -> list[tuple[float, float]]:
     return [(parse_number(number, _UNITS_S[unit]), _UNITS_S[unit]) for number, unit in parts]
 
 
-def check_no_months(text: str) -> None:
-    """Reject a duration that seems to have months, such as `3M`."""
-    if _has_months(text):
-        raise ValueError(f"{text!r}: {MONTHS_ADVICE}")
+def check_no_months(text: str, *, allows_minutes: bool = False) -> None:
+    """Reject a duration that may mean months, such as `3M`, or `6m` unless `allows_minutes` is True."""
+    if _has_months(text) or (_is_bare_minutes(text) and not allows_minutes):
+        raise ValueError(f"the unit of {text!r} is ambiguous; {MONTHS_ADVICE}")
 
 
 def _has_months(text: str) -> bool:
@@ -109,7 +109,7 @@ def duration_warning(text: str, *, is_long: bool) -> str:
 
 
 def parse_period(text: str) -> float:
-    """Like `parse_duration`, but reject what could be misread: a plain number, and months such as `3M`."""
+    """Like `parse_duration`, but reject what could be misread: a plain number, and months such as `6m`."""
     check_no_months(text)
     if is_plain_number(text):
         raise ValueError(f"{text!r} has no unit: write 30d, 12h or 90s")
@@ -132,8 +132,6 @@ def parse_history(text: str) -> float:
     if (word := text.strip().lower()) == "forever" or is_off(word):
         return inf if word == "forever" else 0
     period_s = parse_period(text)
-    if _is_bare_minutes(word):
-        raise ValueError(f"the unit of {text!r} is ambiguous; {MONTHS_ADVICE}")
     if not 1 <= period_s <= YEARS_MAX * _YEAR_S:
         raise ValueError(f"{text!r} is out of range: it must be at least 1s, up to {YEARS_MAX} years")
     return period_s + leap_days_s(text)

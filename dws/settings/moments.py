@@ -8,7 +8,7 @@ import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import TYPE_CHECKING, Final
 
-from dws.primitives.units import is_plain_number, parse_period
+from dws.primitives.units import check_no_months, is_plain_number, parse_duration
 
 if TYPE_CHECKING:
     from dws.tenancy.records.backups import DailyTime
@@ -77,7 +77,9 @@ def _parse(text: str, now: float) -> datetime:
     if re.fullmatch(r"(?i)\d+ ?[ap]m", text):
         raise ValueError(f"{text!r} is not supported: use the 24-hour clock, as in 18:00")
     if re.fullmatch(r"(?i)(?!\d{8}t)[\d.][^-:/]*[a-z]", text):
-        return _rounded_up(now - parse_period(re.sub(r"(?i) ago$", "", text)))
+        # `10m` is the usual way to name a recent time, and a misread time deletes nothing.
+        check_no_months(age := re.sub(r"(?i) ago$", "", text), allows_minutes=True)
+        return _rounded_up(now - parse_duration(age))
     raise ValueError(f"{text!r} is not a time, such as {_EXAMPLES}")
 
 

@@ -66,7 +66,8 @@ def test_time_options_share_spellings_and_warnings(read):
         for text in ("6min", "360s", " 6 Minutes ", "5m60s", "0.1h"):
             assert read(name, text) == (value, ""), name
         is_short = not read(name, "180d")[0] or re.search(r"^dws sim |--(timeout|period)$", name)
-        assert read(name, "6m")[0] == value, name
+        is_point_in_time = read(name, "2026-12-24 18:00")[0]
+        assert read(name, "6m")[0] == (value if is_short or is_point_in_time else None), name
         for text in ("6M",) if is_short else ("6M", "6m", "360"):
             doubtful, said = read(name, text)
             assert doubtful is None or (doubtful == value and said.count("means 6 minutes") == 1), name

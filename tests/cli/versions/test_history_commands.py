@@ -169,7 +169,7 @@ def test_lifecycle_flags_change_only_their_own_rule(sh: Shell, real: dws.Client)
     assert "has no versioning" in sh("bucket set cycle --expire-noncurrent 1d", 1).stderr
     sh("bucket set cycle --prefix logs/ --expire 1d")
     sh("bucket set cycle --prefix /cycle/logs/ --abort-uploads 1h")
-    sh("bucket set cycle --versioning Enabled --expire-noncurrent 1m")
+    sh("bucket set cycle --versioning Enabled --expire-noncurrent 1min")
     logs = LifecycleRule(prefix="logs/", expire_s=86_400, abort_s=3_600)
     assert rules() == (from_s3, logs, LifecycleRule(noncurrent_s=60))
     assert "/cycle/logs/…: expire files after 1 day, abort" in sh("bucket show cycle").stdout
@@ -209,8 +209,8 @@ def test_a_mistyped_lifecycle_prefix_is_refused(sh: Shell, real: dws.Client) -> 
 
 def test_years_are_calendar_years(sh: Shell, real: dws.Client) -> None:
     real.create_bucket("years")
-    assert "6m means 6 minutes" in sh("bucket set years --object-lock --retention governance:6m").stderr
-    shown = sh.json("bucket set years --retention governance:7y --history 1y --expire 1y")
+    assert "write months as days" in sh("bucket set years --object-lock --retention governance:6m", 2).stderr
+    shown = sh.json("bucket set years --object-lock --retention governance:7y --history 1y --expire 1y")
     assert shown["object_lock"] == {"mode": "governance", "retain_s": 2557 * 86_400, "years": 7}
     assert shown["history_s"] == shown["lifecycle"][0]["expire_s"] == 366 * 86_400
     assert "for 7 years" in sh("bucket show years").stdout
