@@ -11,7 +11,7 @@ from dws.tenancy.audit import FIELD_MAX_CHARS
 from dws.tenancy.records import Bucket
 
 #: A longer policy with patterns is not stored, so that the bucket's record has room for the patterns.
-_POLICY_MAX_CHARS: Final = 1024
+POLICY_MAX_CHARS: Final = 1024
 #: In an audit entry, this stands for omitted text. No policy can contain it.
 _OMITTED: Final = "?"
 _SEPARATOR: Final = re.compile("[,;](?= )")
@@ -67,9 +67,9 @@ class PublicAccess(NamedTuple):
             bucket = replace(
                 bucket, public=rest, public_prefixes=self.readable, public_patterns=self.patterns
             )
-        if bucket.public_patterns and len(policy) > _POLICY_MAX_CHARS:
+        if bucket.public_patterns and len(policy) > POLICY_MAX_CHARS:
             policy = ""
-        return replace(bucket, listable_prefixes=self.listable, policy=policy)
+        return replace(bucket, listable_prefixes=self.listable, policy=policy, has_suspended_acl=False)
 
     def __str__(self) -> str:
         """Return the detail of the audit entry that records this access."""

@@ -59,6 +59,7 @@ class BucketCalls(ConfigCalls):
         is_site: bool | None = None, expected: Bucket | None = None, by: str = "",
         allows_compliance: bool | None = None, retention_max_s: int | None = None, by_owner: bool = False,
         allow_public: bool = False, allow_secret: Iterable[str] = (), allow_losses: bool = False,
+        clear_access_block: bool = False,
     ) -> Bucket:  # fmt: skip
         """Change the given settings of a bucket or an existing folder.
 
@@ -81,12 +82,18 @@ class BucketCalls(ConfigCalls):
             allow_public: Do not raise Unsafe if this publishes hidden files, or ignores passwords in files.
             allow_secret: The secret files that may become public, by their paths within the bucket.
             allow_losses: Do not raise Unsafe if a new rule expires old files that no history keeps.
+            clear_access_block: Remove its S3 public access block. This alone publishes nothing.
         """
         name = validation.checked_bucket(name)
         asked = HistoryChange(
             history_s, versioning, object_lock, lifecycle, allows_compliance, retention_max_s
         )
-        if public is None and quota_bytes is None and is_site is None and asked == HistoryChange():
+        if (public, quota_bytes, is_site, asked) == (
+            None,
+            None,
+            None,
+            HistoryChange(),
+        ) and not clear_access_block:
             raise BadRequest("nothing to change: give the bucket's visibility, quota or history")
         world = await read_world(self)
         await self._require_bucket(name, world.config.buckets.get(name))
@@ -94,7 +101,7 @@ class BucketCalls(ConfigCalls):
             raise Conflict(f"the settings of the bucket {name!r} were changed by another client")
         # The S3 gateway, which also acts for other keys than an admin's, always passes `expected`.
         bucket = await bucket_in_use(self, world, name, "" if expected else BY_ADMIN, by_owner=by_owner)
-        bucket = _with_site(bucket, is_site)
+        bucket = _with_site(bucket.without_access_block() if clear_access_block else bucket, is_site)
         if public is not None:
             bucket = bucket.with_visibility(public)
         if quota_bytes is not None:

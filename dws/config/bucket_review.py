@@ -1,7 +1,6 @@
 """The checks of a change that depend on a bucket's S3 settings: its lifecycle rules and its access block."""
 
 from collections.abc import Mapping
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -19,9 +18,6 @@ from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import age_start, history_of
 from dws.tenancy.records import ENABLED, Bucket, Domain
 from dws.tenancy.records.buckets import BLOCK_POLICY, RESTRICT
-
-#: The settings of an access block under which a bucket gets neither new public parts nor a new domain.
-_CLOSING: Final = frozenset({BLOCK_POLICY, RESTRICT})
 
 
 async def expiry_hazards(client: ClientCalls, before: Mapping[str, Bucket], bucket: Bucket) -> list[Hazard]:
@@ -48,25 +44,31 @@ def check_access_block(status: ClusterStatus, config: ClusterConfig, change: Cha
     old, new = change.old, change.new
     if isinstance(new, Domain) and not new.removed_at and (old is None or old.prefix != new.prefix):
         bucket = config.bucket(top_folder(new.prefix))
-        if bucket and _CLOSING.intersection(bucket.access_block or ()):
+        if bucket and bucket.blocks(BLOCK_POLICY, RESTRICT):
             raise _blocked(bucket, f"the domain {new.host}")
     if not isinstance(new, Bucket) or new.access_block is None:
         return
     if old is None or new.access_block != old.access_block:
-        # An older node would accept what the block forbids, and drop the block at its next change.
-        check_nodes_serve(status, "a public access block")
-        if RESTRICT in new.access_block and (
-            hosts := published_at(config.with_records(new), f"/{new.name}/")
-        ):
-            raise Refused(
-                f"{RESTRICT} cannot close the bucket {new.name}, because the domain {hosts[0]} publishes it;"
-                f" turn that setting off, or first run `dws domain rm {hosts[0]}`"
-            )
-    elif _CLOSING.intersection(new.access_block):
+        check_new_block(status, config, new)
+    elif new.blocks(BLOCK_POLICY, RESTRICT):
         # This setting alone still allows the public ACL, which lets anyone list the whole bucket.
         listable = old.listable_prefixes + ("",) * (new.access_block == (BLOCK_POLICY,))
         if opens_more(replace(old, listable_prefixes=listable), new):
             raise _blocked(new, "more public access")
+
+
+def check_new_block(status: ClusterStatus, config: ClusterConfig, bucket: Bucket) -> None:
+    """Raise Refused unless the public access block in a bucket's new settings would be enforced."""
+    # An older node would accept what the block forbids, and drop the block at its next change.
+    check_nodes_serve(status, "a public access block")
+    if not bucket.blocks(RESTRICT):
+        return
+    text = f"{RESTRICT} cannot apply to the bucket {bucket.name}, because"
+    if bucket.public is not False or bucket.opened_prefixes:
+        raise Refused(f"{text} it is not private; run `dws bucket set {bucket.name} --private`")
+    if hosts := published_at(config.with_records(bucket), f"/{bucket.name}/"):
+        remedy = f"turn that setting off, or first run `dws domain rm {hosts[0]}`"
+        raise Refused(f"{text} the domain {hosts[0]} publishes it; {remedy}")
 
 
 def _blocked(bucket: Bucket, what: str) -> Refused:

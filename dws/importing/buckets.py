@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from dws.config.bucket_review import check_new_block
 from dws.errors import BadRequest, IntegrityError, NotFound, Refused
 from dws.importing import source_settings as merge
 from dws.importing.key_plan import AppliedRule, with_rules
@@ -22,6 +23,7 @@ from dws.sdk.paging import versions_of
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.records import ENABLED, SUSPENDED, Bucket, LockLimits, LockSettings, check_bucket_size
+from dws.tenancy.records.buckets import BLOCK_POLICY, RESTRICT
 from dws.tenancy.records.opaque import IMPORT_KIND
 from dws.tenancy.validation import NEW_BUCKET_RULE, is_dns_bucket
 
@@ -214,6 +216,9 @@ class BucketImport:
             )
 
     def _objection_to_policy(self, wanted: Bucket) -> str:
+        merged = self._merged(wanted)
+        if merged.access_block != wanted.access_block and merged.blocks(BLOCK_POLICY, RESTRICT):
+            return "the bucket was given a public access block in dws"
         # Only the log shows `--private` for a bucket that was still private, as after an interrupted run.
         for entry in self._client.audit_log(self._last.began_at):
             if (entry.action, entry.target) == ("bucket set", self._name) and entry.detail.startswith(
@@ -249,6 +254,8 @@ class BucketImport:
             bucket = part.copied(wanted, self._current)
             detail = str(merge.access_in(wanted)) if part is Part.PUBLIC else f"imported {part.value}"
             check_bucket_size(bucket, "the settings are too large")
+        if part is Part.ACCESS_BLOCK and bucket.access_block is not None:
+            check_new_block(self._client.status(), self._client.internal.config(), bucket)
         imported = part.copied(wanted, self._last.settings)
         self._write([RecordWrite.of(bucket, self._version)], imported, "bucket set", detail)
 

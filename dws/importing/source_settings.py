@@ -22,6 +22,7 @@ from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import Candidate, covers
 from dws.tenancy.records import ENABLED, Bucket, Domain, LifecycleRule
+from dws.tenancy.records.buckets import BLOCK_SETTINGS, RESTRICT
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.json_documents import parse_object
 from dws.web.s3.wire.metadata import BUCKET_TAGS_MAX, parse_tagging
@@ -37,7 +38,7 @@ from dws.web.s3.wire.policy_documents import (
     parse_policy,
     policy_for,
 )
-from dws.web.s3.wire.settings import cors, lifecycle
+from dws.web.s3.wire.settings import access_block, cors, lifecycle
 from dws.web.s3.wire.settings.lock import VERSIONING_STATES, parse_lock
 from dws.web.s3.wire.settings.refused_policies import Statement, texts_in, without_denied
 from dws.web.s3.wire.xml import choice, parse
@@ -238,9 +239,11 @@ def _with_policy(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
 
 
 def _with_access_block(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
-    """Keep a bucket private if Amazon's RestrictPublicBuckets overrides its policy."""
-    is_blocked = _tree(document).findtext("RestrictPublicBuckets", "").lower() == "true"
-    return bucket.with_visibility(False) if is_blocked else bucket
+    """Import the block. If it overrides the policy, the policy is left out."""
+    tree = _tree(document)
+    block = tuple(name for name in BLOCK_SETTINGS if tree.findtext(name, "").lower() == "true")
+    bucket = replace(bucket, access_block=block if tree.tag == access_block.DOCUMENT else None)
+    return bucket.with_visibility(False) if RESTRICT in block else bucket
 
 
 def _without_acl(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
@@ -266,6 +269,7 @@ _TRANSLATIONS: Final[dict[str, Callable[[Bucket, bytes, Omit], Bucket]]] = {
 class Part(Enum):
     """A setting that is imported as a whole. Its name is that of the field, and its value is for messages."""
 
+    ACCESS_BLOCK = "access block"
     PUBLIC = "public access"
     VERSIONING = "versioning"
     OBJECT_LOCK = "Object Lock"
@@ -283,6 +287,8 @@ class Part(Enum):
             return access_in(source).applied_to(
                 target, source.policy, None if target.public is None else False
             )
+        if self is Part.ACCESS_BLOCK:
+            target = target.without_access_block()
         return replace(target, **{self.name.lower(): self.of(source)})
 
 

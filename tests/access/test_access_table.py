@@ -170,6 +170,9 @@ REQUESTS = {
     "s3 PUT /BUCKET?policy": POLICY,
     "s3 PUT /BUCKET?acl public": {"x-amz-acl": "public-read"},
     "s3 PUT /BUCKET?acl private": {"x-amz-acl": "private"},
+    "s3 PUT /BUCKET?publicAccessBlock": "<PublicAccessBlockConfiguration/>",
+    "s3 GET /BUCKET?publicAccessBlock": "",
+    "s3 DELETE /BUCKET?publicAccessBlock": "",
     "console PATCH /api/buckets": '{"name": "BUCKET", "quota_bytes": 1000000}',
     "http DELETE /BUCKET": "",
 }

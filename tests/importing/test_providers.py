@@ -170,6 +170,21 @@ def test_bucket_stays_private_until_its_settings_can_be_read(moving, refusal):
 
 
 @slow
+def test_access_block_is_imported_and_follows_the_source(moving):
+    store, move = moving(Amazon)
+    store.put("a", b"1")
+    grant = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
+    policy = {"Statement": [grant | {"Resource": f"arn:aws:s3:::{store.name}/*"}]}
+    for setting, is_public in (("BlockPublicPolicy", True), ("RestrictPublicBuckets", False)) * 2:
+        block = (
+            f"<PublicAccessBlockConfiguration><{setting}>true</{setting}></PublicAccessBlockConfiguration>"
+        )
+        store.replies |= {"policy": (200, json.dumps(policy)), "publicAccessBlock": (200, block)}
+        assert not move.run()
+        assert (move.settings.access_block, move.settings.public) == ((setting,), is_public)
+
+
+@slow
 def test_weaker_credential_removes_no_tags_locks_or_versions(moving):
     store, move = moving(Amazon, is_versioned=True, denied={"versioning", "object-lock"})
     store.put("a", b"1")

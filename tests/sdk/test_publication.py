@@ -278,7 +278,7 @@ def test_console_predicts_exactly_the_refusal_of_a_domain(shared_cluster):
         assert hazards == found["hazards"] == api.send("POST", "domains", **request).json.get("hazards", [])
 
 
-def test_s3_policy_and_acl_get_the_same_review(shared_cluster):
+def test_s3_policy_gets_the_same_review(shared_cluster):
     files = {"media/a.jpg": b"a", "media/.keep": b"", "tls/a.txt": KEY, "notes/.history": b"ls"}
     name = prepared(shared_cluster, files, None)
     key = shared_cluster.admin.create_access_key(name, write=[f"/{name}"])
@@ -290,8 +290,8 @@ def test_s3_policy_and_acl_get_the_same_review(shared_cluster):
         policy = {"Version": "2012-10-17", "Statement": [allow | {"Resource": resources}]}
         s3.put_bucket_policy(Bucket=name, Policy=json.dumps(policy))
 
-    with pytest.raises(ClientError, match=r"private keys: tls/a\.txt.*--allow-secret"):
-        s3.put_bucket_acl(Bucket=name, ACL="public-read")
+    with pytest.raises(ClientError, match=r"InvalidBucketState.*private keys: tls/a\.txt.*--allow-secret"):
+        open_keys("*")
     with pytest.raises(ClientError, match=r"private keys: tls/a\.txt"):
         open_keys("tls/*", sid="DwsAllowPublic")
     with pytest.raises(ClientError, match=r"hidden files.*Sid DwsAllowPublic"):

@@ -139,7 +139,7 @@ def create(
 @bucket.command(
     "set",
     cls=grouped(
-        "--public --private --site --quota --history --versioning",
+        "--public --private --clear-access-block --site --quota --history --versioning",
         {
             "Object Lock": "--object-lock --retention --allow-compliance --max-retention",
             "Lifecycle": "--expire --expire-noncurrent --abort-uploads --clear-lifecycle --prefix",
@@ -150,6 +150,7 @@ def create(
 @click.argument("name")
 @_public_option
 @_private_option
+@click.option("--clear-access-block", is_flag=True, help="Remove the S3 public access block.")
 @_site_option
 @_quota_option
 @bucket_retention.retention_options
@@ -161,7 +162,7 @@ def create(
 def set_(
     session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
     is_site: bool | None, allow_public: bool, allow_secret: tuple[str, ...], yes: bool, allow_losses: bool,
-    **retention: object,
+    clear_access_block: bool, **retention: object,
 ) -> None:  # fmt: skip
     """Change the settings of a bucket or top-level folder.
 
@@ -175,7 +176,12 @@ def set_(
     flags = replace(RetentionFlags(), **retention)
     if flags.prefix is not None and not (flags.ages or flags.clear_lifecycle):
         raise click.UsageError("--prefix requires a lifecycle flag, such as --expire")
-    if visibility is None and quota_bytes is None and is_site is None and flags == RetentionFlags():
+    if (visibility, quota_bytes, is_site, flags) == (
+        None,
+        None,
+        None,
+        RetentionFlags(),
+    ) and not clear_access_block:
         raise click.UsageError("nothing to change; pass --public, --private, --quota or --history")
     with session.client() as client:
         change = HistoryChange()
@@ -188,6 +194,7 @@ def set_(
         changed = prompts.asking(client.set_bucket, may_ask=not (yes or session.json))(
             name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change),
             allow_public=allow_public, allow_secret=allow_secret, allow_losses=allow_losses,
+            clear_access_block=clear_access_block,
         )  # fmt: skip
         _print_settings(session, client, changed.name, shows_site=is_site is not None)
 
@@ -259,6 +266,7 @@ def show(session: Session, /, name: str) -> None:
         ("site", _SITE_TEXTS[settings_of(info).is_site]),
         *(("CORS", f"{' '.join(it.methods)} from {' '.join(it.origins)}") for it in settings_of(info).cors),
         *(("tag", f"{key}={value}") for key, value in settings_of(info).tags),
+        *(("access block", it) for it in settings_of(info).access_block or ()),
         ("readable by", _readers_text(info, keys, passwords)),
         *(("domain", f"{domain.host} serves {domain.prefix}") for domain in info.domains),
         *(("domain", f"{domain.host} redirects to {domain.redirect_to}") for domain in info.redirects),

@@ -33,6 +33,7 @@ BLOCK_ACLS: Final = "BlockPublicAcls"
 IGNORE_ACLS: Final = "IgnorePublicAcls"
 BLOCK_POLICY: Final = "BlockPublicPolicy"
 RESTRICT: Final = "RestrictPublicBuckets"
+BLOCK_SETTINGS: Final = (BLOCK_ACLS, IGNORE_ACLS, BLOCK_POLICY, RESTRICT)
 #: A client computes the end of a retention by its own clock, which S3 lets differ by this much.
 _CLOCK_SKEW_S: Final = 900
 #: The size limit of a bucket's record. The rest of the page's metadata stays free, so that an administrator
@@ -312,6 +313,15 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
             self, public=public, public_prefixes=(), public_patterns=(), listable_prefixes=(), policy="",
             has_suspended_acl=False,
         )  # fmt: skip
+
+    def blocks(self, *settings: str) -> bool:
+        """Return True if its public access block has any of these settings."""
+        return any(it in settings for it in self.access_block or ())
+
+    def without_access_block(self) -> "Bucket":
+        """Return these settings without the block, and without the policy and ACL that it overrides."""
+        policy = "" if self.blocks(RESTRICT) else self.policy
+        return replace(self, access_block=None, policy=policy, has_suspended_acl=False)
 
     def without_s3_settings(self) -> "Bucket":
         """Return these settings without those that end when the bucket is removed."""

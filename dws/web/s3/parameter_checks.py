@@ -94,7 +94,6 @@ UNSUPPORTED: Final = {
     "metrics": Feature("BucketMetricsConfiguration"),
     "notification": Feature("BucketNotificationConfiguration", "Get Put", ("NotificationConfiguration", "")),
     "ownershipControls": Feature("BucketOwnershipControls", not_set="OwnershipControlsNotFoundError"),
-    "publicAccessBlock": Feature("PublicAccessBlock", not_set="NoSuchPublicAccessBlockConfiguration"),
     "replication": Feature("BucketReplication", not_set="ReplicationConfigurationNotFoundError"),
     "requestPayment": Feature("BucketRequestPayment", "Get Put", _BUCKET_OWNER_PAYS),
     "restore": Feature("Object", "Restore"),
@@ -114,8 +113,8 @@ _SELECTORS: Final = READ_SELECTORS | {
     *UNSUPPORTED, "abac", "cors", "default-storage-class", "delete", "events", "lifecycle", "list-type",
     "location", "max-directory-buckets", "metadataAnnotationTable", "metadataConfiguration",
     "metadataInventoryTable", "metadataJournalTable", "metadataTable", "object-lock", "policy",
-    "policyStatus", "renameObject", "replication-check", "replication-metrics", "replication-reset",
-    "replication-reset-status", "select-type", "uploads", "versioning", "versions",
+    "policyStatus", "publicAccessBlock", "renameObject", "replication-check", "replication-metrics",
+    "replication-reset", "replication-reset-status", "select-type", "uploads", "versioning", "versions",
 }  # fmt: skip
 _LOWERCASE_SELECTORS: Final = frozenset(map(str.lower, {*_SELECTORS, "versionId"}))
 #: `x-id`, signature parameters, S3's custom log parameters, and headers that SDKs move into presigned URLs.

@@ -181,12 +181,13 @@ OPERATIONS: Final = {
     ),
     ("GET", "bucket", "acl"): Operation("GetBucketAcl", visibility.get_bucket_acl),
     ("PUT", "bucket", "acl"): Operation(
-        "PutBucketAcl", visibility.put_bucket_acl, note="Only `private` and `public-read`."
+        "PutBucketAcl", visibility.put_bucket_acl,
+        note="Only `private`, and `public-read`, which allows listing.",
     ),
     ("GET", "object", "acl"): Operation("GetObjectAcl", visibility.get_object_acl, (_VERSION,)),
     ("PUT", "object", "acl"): Operation(
         "PutObjectAcl", visibility.put_object_acl, (_VERSION,), _CHECKSUMS,
-        note="Changes nothing. Refuses any right that the bucket does not give.",
+        note="Changes nothing. Refuses an ACL that differs from the object's visibility.",
     ),
     ("GET", "bucket", "policy"): Operation("GetBucketPolicy", visibility.get_policy),
     ("PUT", "bucket", "policy"): Operation(
@@ -195,6 +196,11 @@ OPERATIONS: Final = {
     ),
     ("DELETE", "bucket", "policy"): Operation("DeleteBucketPolicy", visibility.delete_policy),
     ("GET", "bucket", "policyStatus"): Operation("GetBucketPolicyStatus", visibility.get_policy_status),
+    ("GET", "bucket", "publicAccessBlock"): Operation("GetPublicAccessBlock", visibility.get_access_block),
+    ("PUT", "bucket", "publicAccessBlock"): Operation("PutPublicAccessBlock", visibility.put_access_block),
+    ("DELETE", "bucket", "publicAccessBlock"): Operation(
+        "DeletePublicAccessBlock", visibility.delete_access_block
+    ),
     ("GET", "bucket", "cors"): Operation("GetBucketCors", bucket_settings.get_cors),
     ("PUT", "bucket", "cors"): Operation("PutBucketCors", bucket_settings.put_cors),
     ("DELETE", "bucket", "cors"): Operation("DeleteBucketCors", bucket_settings.delete_cors),

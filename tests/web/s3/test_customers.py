@@ -44,6 +44,7 @@ BUCKET_SETTINGS = (
     "acl",
     "policy",
     "policyStatus",
+    "publicAccessBlock",
     "cors",
     "tagging",
 )

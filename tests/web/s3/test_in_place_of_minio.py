@@ -138,7 +138,8 @@ def test_upload_with_a_public_acl_stays_private_and_doctor_mentions_it(cluster, 
 
 
 def test_health_checks_and_a_bucket_named_minio_both_work(cluster, root):
-    assert root("PUT /minio", headers=PUBLIC_READ).status == 200
+    assert root("PUT /minio").status == 200
+    cluster.admin.set_bucket("minio", public=True)
     for path in MINIO_HEALTH_PATHS:
         assert root(f"PUT {path}", b"object").status == 200
         assert root(f"GET {path}").body == root.unsigned(root.presign(f"GET {path}")).body == b"object"

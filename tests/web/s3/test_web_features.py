@@ -19,6 +19,7 @@ from botocore.exceptions import ClientError
 from dws import Site
 from dws.protocol.limits import MIB
 from dws.protocol.names import reservation_name
+from dws.tenancy.records.buckets import BLOCK_ACLS, BLOCK_POLICY, BLOCK_SETTINGS
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.launch import Cluster, launch
 from tests.support.waiting import WITHIN_S
@@ -87,11 +88,9 @@ def views(s3: Api) -> tuple[bool, bool]:
     return "Group" in grantees, s3.get_bucket_policy_status()["PolicyStatus"]["IsPublic"]
 
 
-def test_acl_policy_and_set_bucket_control_the_same_public_setting(cluster: Cluster, s3: Api) -> None:
+def test_policy_and_set_bucket_control_the_same_public_setting(cluster: Cluster, s3: Api) -> None:
     s3.put("a", b"a")
-    opens = [
-        lambda: s3.put_bucket_acl(ACL="public-read"),
-        lambda: s3.put_bucket_acl(GrantRead='uri="http://acs.amazonaws.com/groups/global/AllUsers"'),
+    opens = 2 * [
         lambda: s3.put_bucket_policy(Policy=policy(s3.bucket)),
         lambda: cluster.admin.set_bucket(s3.bucket, public=True),
     ]
@@ -113,6 +112,56 @@ def test_acl_policy_and_set_bucket_control_the_same_public_setting(cluster: Clus
         assert (statuses(cluster, f"{s3.bucket}/a"), views(s3)) == ((403, 401), (False, False))
         assert code(s3.get_bucket_policy) == "NoSuchBucketPolicy"
     assert "public" in [it.detail for it in cluster.admin.audit_log() if it.target == s3.bucket]
+
+
+def test_public_bucket_acl_opens_the_listing_and_no_object(cluster: Cluster, client: Any) -> None:
+    everyone = 'uri="http://acs.amazonaws.com/groups/global/AllUsers"'
+    created, changed = Api(client, new_name()), Api(client, new_name())
+    created.create_bucket(ACL="public-read")
+    changed.create_bucket()
+    changed.put_bucket_acl(GrantRead=everyone)
+    for s3 in (created, changed):
+        s3.put("explicit", ACL="private")
+        s3.put("default")
+        assert {statuses(cluster, f"{s3.bucket}/{key}") for key in ("explicit", "default")} == {(403, 401)}
+        assert (fetch(f"{cluster.s3}/{s3.bucket}").status_code, views(s3)) == (200, (True, True))
+    changed.put_bucket_policy(Policy=policy(changed.bucket))
+    changed.put_bucket_acl(ACL="public-read")
+    assert statuses(cluster, f"{changed.bucket}/default") == (200, 200)
+    assert code(changed.put_object_acl, Key="default", ACL="private") == "NotImplemented"
+
+
+def test_access_block_refuses_public_acls_and_policies(cluster: Cluster, s3: Api) -> None:
+    assert code(s3.get_public_access_block) == "NoSuchPublicAccessBlockConfiguration"
+    block = dict.fromkeys(BLOCK_SETTINGS, False) | {BLOCK_ACLS: True, BLOCK_POLICY: True}
+    s3.put_public_access_block(PublicAccessBlockConfiguration=block)
+    assert s3.get_public_access_block()["PublicAccessBlockConfiguration"] == block
+    s3.put("a", ACL="private")
+    refusals = {
+        code(s3.put_bucket_policy, Policy=policy(s3.bucket)),
+        code(s3.put_bucket_acl, ACL="public-read"),
+        code(s3.put_object_acl, Key="a", ACL="public-read"),
+        code(s3.put, "b", ACL="authenticated-read"),
+        code(s3.copy_object, Key="b", CopySource=f"{s3.bucket}/a", ACL="public-read"),
+        code(s3.create_multipart_upload, Key="b", ACL="public-read"),
+    }
+    assert refusals == {"AccessDenied"}
+    with closing(connect(stateless_sender(cluster, ("/",)))) as stateless:
+        assert code(stateless.delete_public_access_block, Bucket=s3.bucket) == "AccessDenied"
+    refused = cluster.command("bucket", "set", s3.bucket, "--public", "--allow-public", check=False)
+    assert refused.exit_code and "--clear-access-block" in refused.stderr
+    cluster.command("bucket", "set", s3.bucket, "--public", "--clear-access-block")
+    assert statuses(cluster, f"{s3.bucket}/a") == (200, 200)
+
+
+def test_access_block_suspends_a_policy_until_it_is_deleted(cluster: Cluster, s3: Api) -> None:
+    s3.put("a")
+    s3.put_bucket_policy(Policy=policy(s3.bucket))
+    s3.put_public_access_block(PublicAccessBlockConfiguration=dict.fromkeys(BLOCK_SETTINGS, True))
+    assert (statuses(cluster, f"{s3.bucket}/a"), views(s3)) == ((403, 401), (False, False))
+    assert json.loads(s3.get_bucket_policy()["Policy"]) == json.loads(policy(s3.bucket))
+    s3.delete_public_access_block()
+    assert statuses(cluster, f"{s3.bucket}/a") == (200, 200)
 
 
 def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Cluster, s3: Api) -> None:
@@ -194,7 +243,7 @@ def test_making_a_bucket_public_depends_on_the_key_and_existing_settings(
         (folder := Api(stateless, new_name())).create_bucket()
         folder.put("a", ACL="public-read-write")
         assert (statuses(cluster, f"{folder.bucket}/a"), views(folder)) == ((403, 200), (True, True))
-        folder.put_bucket_acl(ACL="public-read")
+        folder.put_bucket_policy(Policy=policy(folder.bucket))
         assert statuses(cluster, f"{folder.bucket}/a") == (200, 200)
         folder.delete_object(Key="a")
         folder.delete_bucket()
@@ -202,7 +251,7 @@ def test_making_a_bucket_public_depends_on_the_key_and_existing_settings(
 
 def test_rule_files_take_effect_only_in_a_site(cluster: Cluster, s3: Api, tmp_path) -> None:
     bucket, admin = s3.bucket, cluster.admin
-    s3.put_bucket_acl(ACL="public-read")
+    s3.put_bucket_policy(Policy=policy(bucket))
     s3.put("2026/a")
     s3.put("2026/_headers", PASSWORD)
     assert statuses(cluster, f"{bucket}/2026/a") == (200, 200)
@@ -237,7 +286,7 @@ def test_anonymous_s3_reads_of_app_data_and_password_folders_are_denied(
 
 
 def test_the_http_gateway_sends_the_stored_headers(cluster: Cluster, s3: Api) -> None:
-    s3.put_bucket_acl(ACL="public-read")
+    s3.put_bucket_policy(Policy=policy(s3.bucket))
     css = b"body { color: red }\n" * 100
     s3.put("a.css", gzip.compress(css), ContentEncoding="gzip", CacheControl="max-age=60")
     response = visit(cluster, f"{s3.bucket}/a.css", headers={"accept-encoding": "br, gzip"})

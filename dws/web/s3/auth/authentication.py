@@ -68,6 +68,7 @@ _RIGHTS: Final = {
     ("GET", "bucket", "acl"): Right.GET_POLICY,
     ("GET", "bucket", "policy"): Right.GET_POLICY,
     ("GET", "bucket", "policyStatus"): Right.GET_POLICY_STATUS,
+    ("GET", "bucket", "publicAccessBlock"): Right.GET_POLICY,
     ("GET", "bucket", "cors"): Right.GET_CORS,
     ("PUT", "bucket", "cors"): Right.PUT_CORS,
     ("DELETE", "bucket", "cors"): Right.DELETE_CORS,

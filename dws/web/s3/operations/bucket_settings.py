@@ -15,7 +15,7 @@ from dws.access.policy import Action, decide_settings
 from dws.config.bucket_calls import setting_change
 from dws.config.changing import change, read_world
 from dws.errors import BadRequest, Conflict, NotAllowed, NotFound, Refused
-from dws.hazards import NO_CONSENT, Consent
+from dws.hazards import NO_CONSENT, Consent, Unsafe
 from dws.protocol.messages import COMPLIANCE
 from dws.sdk.bucket_reuse import back_in_use
 from dws.tenancy.bucket_history import HistoryChange
@@ -112,7 +112,7 @@ async def retry_conflicts(
             raise no_such_bucket(bucket) from None
         except BadRequest as error:
             raise S3Error("InvalidArgument", str(error)) from None
-        except NotAllowed:
+        except (NotAllowed, Unsafe):
             raise
         except Refused as error:
             raise S3Error("InvalidBucketState", str(error)) from None

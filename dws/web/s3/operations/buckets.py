@@ -20,7 +20,7 @@ from dws.web.s3.context.request import OWNER, S3Request, respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.bucket_settings import change_settings, retry_conflicts
 from dws.web.s3.operations.tagging import replace_bucket_tags
-from dws.web.s3.operations.visibility import PUBLIC_READ, asks_for_public, publish
+from dws.web.s3.operations.visibility import asks_for_public, open_listing
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import BUCKET_TAGS_MAX, parse_tag_set
 from dws.web.s3.wire.targets import (
@@ -109,13 +109,17 @@ async def create_bucket(storage: Storage, request: S3Request) -> None:
     if is_new and tags:
         await replace_bucket_tags(storage, request, tags)
     if is_new and wants_public and permissions.allows(Action.CHANGE_VISIBILITY, bucket):
-        await publish(storage, request, PUBLIC_READ)
+        await open_listing(storage, request)
     settings = (await storage.current_config()).bucket(bucket) or Bucket(bucket)
     if lock is not None and settings.object_lock is None:
         raise _exists(
             bucket, "without Object Lock: enable versioning, and then use PutObjectLockConfiguration"
         )
-    if wants_public and request.sender.key is not None and not settings.public:
+    if (
+        wants_public
+        and request.sender.key is not None
+        and not (settings.public or "" in settings.listable_prefixes)
+    ):
         raise _exists(bucket, "without the ACL public-read: use PutBucketAcl")
     if tags and request.sender.key is not None and tags != settings.tags:
         raise _exists(bucket, "with other tags: use PutBucketTagging")

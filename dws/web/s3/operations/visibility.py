@@ -1,25 +1,27 @@
-"""A bucket's visibility in S3: its access control list (ACL) and its policy.
+"""A bucket's visibility in S3: its access control list (ACL), its policy and its public access block.
 
-A bucket has one visibility. Its ACL and its policy are two views of it, so the latest change of either wins.
+As at Amazon, the bucket ACL `public-read` lets anyone list the bucket, and only a policy opens its objects.
+A policy replaces the ACL, and the ACL `private` ends the policy, so a request to close a bucket closes it.
 
-dws stores no ACLs. The bucket ACLs `private` and `public-read` set the bucket's visibility. An object is as
-visible as its bucket makes it, so PutObjectAcl may ask for nothing more. As in MinIO, an upload may: many
-applications send `public-read` by default, even with private data. `dws doctor` reports such uploads.
+dws stores no object ACLs. An object is as visible as its bucket makes it, so PutObjectAcl may ask for nothing
+else. As in MinIO, an upload may: many applications send `public-read` by default, even with private data.
+`dws doctor` reports such uploads.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 from xml.etree.ElementTree import Element
 
 from dws.access.policy import Action
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility, is_closed, is_listable, published_at
-from dws.errors import BadRequest, DwsError, Refused
+from dws.errors import BadRequest, DwsError
 from dws.hazards import Consent, Hazard, Unsafe, describe, unaccepted
 from dws.protocol.limits import KIB
 from dws.protocol.names import IGNORED_ACLS
 from dws.protocol.temporary_pages import UPLOAD_KEY
 from dws.tenancy.records import Bucket, check_bucket_size
+from dws.tenancy.records.buckets import BLOCK_ACLS, BLOCK_POLICY, BLOCK_SETTINGS, RESTRICT
 from dws.web.base.auth.timestamps import Timestamps
 from dws.web.base.transfers.resources import in_thread
 from dws.web.s3.context.request import ACCOUNT, OWNER, S3Request, respond_xml
@@ -37,17 +39,19 @@ from dws.web.s3.wire.policy_documents import (
     policy_for,
     policy_text,
 )
+from dws.web.s3.wire.settings.access_block import DOCUMENT, Grants, parse_block, with_acl, with_block
 from dws.web.s3.wire.settings.refused_policies import access_after_refusal
 from dws.web.s3.wire.xml import OWNER_ID, SETTINGS_MAX_BYTES, children, element, fields, parse_document
 
-#: What the bucket ACL `public-read` grants.
-PUBLIC_READ: Final = PublicAccess(("",), ("",))
 #: S3 has no parameter with which to accept a hazard, so a statement of the policy gets this Sid.
 _CONSENT_SID: Final = "DwsAllowPublic"
 
 _CANNED: Final = "x-amz-acl"
 _GRANT_PREFIX: Final = "x-amz-grant-"
-_ALL_USERS: Final = "http://acs.amazonaws.com/groups/global/AllUsers"
+#: Amazon counts a grant to any of these groups as public.
+_PUBLIC_GROUPS: Final = "http://acs.amazonaws.com/groups/global/"
+_ALL_USERS: Final = f"{_PUBLIC_GROUPS}AllUsers"
+_PUBLIC_CANNED: Final = ("public-read", "public-read-write", "authenticated-read")
 #: The canned ACLs that dws can honour, and whether each lets everyone read. All buckets have the same owner.
 _IS_PUBLIC: Final = {
     "private": False, "bucket-owner-read": False, "bucket-owner-full-control": False, "public-read": True,
@@ -66,31 +70,54 @@ _REFUSED_STATUSES: Final = (400, 409, 501)
 _SHORTEN: Final = "Name the objects with a prefix or *"
 
 
-async def publish(storage: Storage, request: S3Request, access: PublicAccess, policy: str = "") -> None:
-    """Give anonymous readers exactly this access. Raises S3Error."""
+async def _publish(storage: Storage, request: S3Request, access: PublicAccess, policy: str = "") -> None:
+    """Give anonymous readers exactly this access, as far as the bucket's block allows. Raises S3Error."""
     permissions = request.permissions
-    for prefix in access.readable + access.listable + access.patterns:
-        if is_closed(permissions.config, f"/{request.bucket}/{prefix}"):
-            text = "cannot be made public, because the balancer's `private` setting covers it"
-            raise S3Error("AccessDenied", f"{f'/{request.bucket}/{prefix}'!r} {text}")
+    _check_not_closed(request, access)
 
     def plan(settings: Bucket) -> Bucket:
         # Only a named access key can still use a private bucket. For others, the default of `/` returns.
         closed = False if permissions.allows(Action.MAKE_PRIVATE, request.bucket) else None
         is_open = settings.public or permissions.visibility(request.bucket).is_open
         rest = closed if is_open or any(access) else settings.public
-        wanted = access.applied_to(settings, policy, rest)
-        if wanted != settings:
-            permissions.check(Action.CHANGE_VISIBILITY, request.bucket, settings=settings)
+        return Grants(access, policy).applied_to(settings, rest)
+
+    await _store_visibility(storage, request, plan, Grants(access, policy))
+
+
+async def open_listing(storage: Storage, request: S3Request) -> None:
+    """Give a bucket the ACL `public-read`. Raises S3Error."""
+    _check_not_closed(request, access := PublicAccess(listable=("",)))
+    await _store_visibility(storage, request, with_acl, Grants(access))
+
+
+def _check_not_closed(request: S3Request, access: PublicAccess) -> None:
+    for prefix in access.readable + access.listable + access.patterns:
+        if is_closed(request.permissions.config, f"/{request.bucket}/{prefix}"):
+            text = "cannot be made public, because the balancer's `private` setting covers it"
+            raise S3Error("AccessDenied", f"{f'/{request.bucket}/{prefix}'!r} {text}")
+
+
+async def _store_visibility(
+    storage: Storage, request: S3Request, plan: Callable[[Bucket], Bucket], asked: Grants
+) -> None:
+    """Store what `plan` makes of the bucket's settings, with the consent that `asked` expresses."""
+
+    def checked(settings: Bucket) -> Bucket:
+        if (wanted := plan(settings)) != settings:
+            request.permissions.check(Action.CHANGE_VISIBILITY, request.bucket, settings=settings)
         return wanted
 
     # A policy that names an object is meant to publish it. The Sid also accepts an incomplete search.
-    named = Consent.of(access.patterns)
-    wide = Consent.of([*access.patterns, f"/{request.bucket}/"], allow_public=True)
+    named = Consent.of(asked.access.patterns)
+    wide = Consent.of([*asked.access.patterns, f"/{request.bucket}/"], allow_public=True)
     try:
-        await store_settings(storage, request, plan, wide if f'"{_CONSENT_SID}"' in policy else named)
+        await store_settings(
+            storage, request, checked, wide if f'"{_CONSENT_SID}"' in asked.policy else named
+        )
     except Unsafe as error:
-        raise Refused(describe(error.hazards, lambda it: _as_s3_option(request.bucket, it, wide))) from None
+        text = describe(error.hazards, lambda it: _as_s3_option(request.bucket, it, wide))
+        raise S3Error("InvalidBucketState", text) from None
 
 
 def _as_s3_option(bucket: str, hazard: Hazard, with_sid: Consent) -> str:
@@ -103,27 +130,24 @@ async def make_private(storage: Storage, request: S3Request) -> None:
     """Do what `dws bucket set --private` does. Raises S3Error."""
 
     def plan(settings: Bucket) -> Bucket:
-        if settings.public is False and not settings.opened_prefixes:
-            return settings
-        request.permissions.check(Action.MAKE_PRIVATE, request.bucket)
-        return settings.with_visibility(False)
+        if (wanted := settings.with_visibility(False)) != settings:
+            request.permissions.check(Action.MAKE_PRIVATE, request.bucket)
+        return wanted
 
     await store_settings(storage, request, plan)
 
 
 async def get_bucket_acl(storage: Storage, request: S3Request) -> None:
     await storage.require_bucket(request.bucket)
-    _respond_with_acl(request, request.permissions.visibility(request.bucket).is_open)
+    is_listed = is_listable(request.permissions.config, f"/{request.bucket}/")
+    _respond_with_acl(request, is_listed or request.permissions.visibility(request.bucket).is_open)
 
 
 async def put_bucket_acl(storage: Storage, request: S3Request) -> None:
     if not await _is_public_acl(request):
         await make_private(storage, request)
     elif not _restates_public(request):
-        # A folder that is open because `/` is may get its document back, which must not open its listing.
-        is_open = request.permissions.visibility(request.bucket).is_open
-        is_written_back = is_open and not _parse_headers(request.headers)
-        await publish(storage, request, PublicAccess(("",)) if is_written_back else PUBLIC_READ)
+        await open_listing(storage, request)
     request.respond(200)
 
 
@@ -133,9 +157,12 @@ def _restates_public(request: S3Request) -> bool:
     GetBucketAcl reports READ for every public bucket, and tools write that document back. A sender who may
     not change the bucket's visibility can also confirm it with a header.
     """
-    may_change = request.permissions.allows(Action.CHANGE_VISIBILITY, request.bucket)
-    is_public = request.permissions.visibility(request.bucket) is Visibility.PUBLIC
-    return is_public and not (may_change and _parse_headers(request.headers))
+    found = request.permissions.visibility(request.bucket)
+    if not _parse_headers(request.headers):
+        return found.is_open
+    return found is Visibility.PUBLIC and not request.permissions.allows(
+        Action.CHANGE_VISIBILITY, request.bucket
+    )
 
 
 async def get_object_acl(storage: Storage, request: S3Request) -> None:
@@ -146,10 +173,12 @@ async def get_object_acl(storage: Storage, request: S3Request) -> None:
 async def put_object_acl(storage: Storage, request: S3Request) -> None:
     is_public = await _is_public_acl(request)
     await storage.require_object(request.settings, request.key, request.version)
-    if is_public and not _is_published(request):
+    if is_public != _is_published(request):
+        remedy = "Move it to a private bucket, or narrow the bucket's policy"
+        if is_public:
+            remedy = "Share it with a presigned URL, or name it in a bucket policy"
         text = (
-            f"an object ACL cannot make {request.key[:80]!r} public. Share it with a presigned URL, or name"
-            " it in a bucket policy"
+            f"an object ACL cannot make {request.key[:80]!r} {'public' if is_public else 'private'}. {remedy}"
         )
         # s3cmd copies the source's ACL after each copy, and continues only after this error code.
         raise S3Error("NotImplemented", text)
@@ -157,8 +186,18 @@ async def put_object_acl(storage: Storage, request: S3Request) -> None:
 
 
 def check_upload_acl(request: S3Request) -> None:
-    """Raise S3Error if the ACL headers of a new object are invalid, or name another account."""
+    """Raise S3Error if the ACL headers of a new object are invalid, blocked, or name another account."""
+    headers = request.headers
+    if request.settings.blocks(BLOCK_ACLS):
+        grants = (headers[name] for name in headers if name.startswith(_GRANT_PREFIX))
+        if headers.get(_CANNED) in _PUBLIC_CANNED or any(_PUBLIC_GROUPS in it for it in grants):
+            raise _blocked(request, BLOCK_ACLS, "ACL")
     _shares_upload(request)
+
+
+def _blocked(request: S3Request, setting: str, what: str) -> S3Error:
+    text = f"a public {what} is forbidden by {setting} in the public access block of {request.bucket!r}"
+    return S3Error("AccessDenied", text)
 
 
 def note_ignored_acl(notes: Timestamps, request: S3Request) -> None:
@@ -188,11 +227,14 @@ def _is_published(request: S3Request) -> bool:
 
 
 async def _is_public_acl(request: S3Request) -> bool:
-    """Return True if the ACL of a PutBucketAcl or PutObjectAcl request lets everyone read. Raises S3Error."""
+    """Return True if the ACL of a PutBucketAcl or PutObjectAcl request is public. Raises S3Error."""
     in_headers, body = _parse_headers(request.headers), await request.body.whole(SETTINGS_MAX_BYTES)
     if (in_headers is None) != bool(body):
         raise S3Error("InvalidRequest", "the request must have an ACL either in its headers or in its body")
-    return parse_acl(body) if in_headers is None else in_headers
+    is_public = parse_acl(body) if in_headers is None else in_headers
+    if is_public and request.settings.blocks(BLOCK_ACLS):
+        raise _blocked(request, BLOCK_ACLS, "ACL")
+    return is_public
 
 
 def _parse_headers(headers: Mapping[str, str]) -> bool | None:
@@ -269,9 +311,11 @@ async def put_policy(storage: Storage, request: S3Request) -> None:
             text = f"the policy has {size} bytes (limit: {_POLICY_MAX_BYTES:,}). {_SHORTEN}"
             raise S3Error(_TOO_LARGE, text)
         access, policy = parse_policy(document, request.bucket)
+        if any(access) and request.settings.blocks(BLOCK_POLICY):
+            raise _blocked(request, BLOCK_POLICY, "policy")
         if access.patterns:
             _check_size(access.applied_to(await read_settings(storage, request), policy))
-        await publish(storage, request, access, policy)
+        await _publish(storage, request, access, policy)
     except (S3Error, DwsError) as error:
         refusal = error if isinstance(error, S3Error) else s3_error(error)
         if refusal.status not in _REFUSED_STATUSES:
@@ -308,13 +352,17 @@ async def _restrict(storage: Storage, request: S3Request, document: bytes | None
     current = PublicAccess.of_policy(settings)
     if settings.public:
         current = PublicAccess(("",), current.listable)
+    if settings.blocks(RESTRICT):
+        current = Grants.of(settings).access
     kept = PublicAccess()
     if document is not None:
         kept = await in_thread(bucket, access_after_refusal, current, document, bucket)
+    if kept != current and settings.blocks(BLOCK_POLICY):
+        kept = PublicAccess()  # the remainder would be a new public policy
     has_domain = published_at(request.permissions.config, f"/{bucket}/")
     state = f"(now {kept}){'. Its domains still serve their files' if has_domain else ''}"
     if kept != current:
-        await publish(storage, request, kept, policy_for(kept, bucket) if any(kept) else "")
+        await _publish(storage, request, kept, policy_for(kept, bucket) if any(kept) else "")
         return f"The bucket's access that this policy would have limited was removed {state}"
     if request.permissions.visibility(bucket) is Visibility.INHERITED:
         return f"The bucket is still public, as / is; `dws bucket set {bucket} --private` closes it"
@@ -322,7 +370,7 @@ async def _restrict(storage: Storage, request: S3Request, document: bytes | None
 
 
 async def delete_policy(storage: Storage, request: S3Request) -> None:
-    await publish(storage, request, PublicAccess())
+    await _publish(storage, request, PublicAccess())
     request.respond(204)
 
 
@@ -334,3 +382,34 @@ async def get_policy_status(storage: Storage, request: S3Request) -> None:
         for it in ("", *(await read_settings(storage, request)).opened_prefixes)
     )
     respond_xml(request, "PolicyStatus", fields(IsPublic=is_public))
+
+
+async def get_access_block(storage: Storage, request: S3Request) -> None:
+    if (block := (await read_settings(storage, request)).access_block) is None:
+        text = f"the bucket {request.bucket!r} has no public access block"
+        raise S3Error("NoSuchPublicAccessBlockConfiguration", text)
+    respond_xml(request, DOCUMENT, fields(**{name: name in block for name in BLOCK_SETTINGS}))
+
+
+async def put_access_block(storage: Storage, request: S3Request) -> None:
+    await _replace_access_block(storage, request, parse_block(await request.body.whole(SETTINGS_MAX_BYTES)))
+    request.respond(200)
+
+
+async def delete_access_block(storage: Storage, request: S3Request) -> None:
+    await _replace_access_block(storage, request, None)
+    request.respond(204)
+
+
+async def _replace_access_block(storage: Storage, request: S3Request, block: tuple[str, ...] | None) -> None:
+    def plan(settings: Bucket) -> Bucket:
+        if settings.access_block == block:
+            return settings
+        request.permissions.check(Action.MAKE_PRIVATE, request.bucket)
+        # A folder that is private only because `/` is must not become public together with it.
+        is_pinned = (
+            BLOCK_POLICY in (block or ()) and not request.permissions.visibility(request.bucket).is_open
+        )
+        return with_block(settings, block, False if is_pinned else settings.public)
+
+    await _store_visibility(storage, request, plan, Grants.of(await read_settings(storage, request)))
