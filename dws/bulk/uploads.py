@@ -14,6 +14,8 @@ from dws.bulk.review import FileChange
 from dws.client.results import OnProgress, UploadResult
 from dws.hazards import Consent, Hazard, require_accepted, unaccepted
 from dws.primitives.plurals import names_text
+from dws.routing.readers import Readers
+from dws.routing.withholding import HIDDEN_FILE
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import LocalPath, checked_directory
 from dws.sdk.inputs.file_scan import (
@@ -66,16 +68,24 @@ class Upload(FileChange, kw_only=True):
         hazards = await super()._hazards()
         secrets = Consent().including(hazards).secrets
         hidden = [it for it in (*self.stored, *self.copied) if is_hidden(it) and is_public(config, it)]
+        needing_name = await self.client.internal.runner.offload(_withheld_unless_named, config, hidden)
         files = [it for it in self.files if it.name in secrets]
         pages = await self.client.stat({*hidden, *(it.name for it in files)})
         records = (it.record for it in pages if it)
-        served = {it.name: it.digest for it in records if is_named(it) or not is_hidden(it.name)}
+        served = {it.name: it.digest for it in records if is_named(it) or it.name not in needing_name}
         # The change goes on only if all of its secrets are accepted.
         named = {*served, *secrets, *self.consent.secrets, *self.hidden.included}
         self.extras = {it: naming(it) for it in hidden if self.hidden.includes_all or it in named}
-        self.withheld = [it for it in hidden if it not in self.extras]
+        self.withheld = sorted(needing_name - self.extras.keys())
         same = (it.name for it in files if it.name in served and served[it.name] == digest_of(it.path))
         return unaccepted(hazards, await self.client.internal.runner.offload(Consent.of, same))
+
+
+def _withheld_unless_named(config: ClusterConfig, names: Iterable[str]) -> set[str]:
+    """Return those of some hidden files that no mark or policy publishes."""
+    readers = Readers(config)
+    ways = ((name, way) for name in names for way in readers.ways(name, is_named=False))
+    return {name for name, way in ways if way.withheld == HIDDEN_FILE and not way.is_private}
 
 
 def check_patterns(

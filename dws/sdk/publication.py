@@ -4,11 +4,13 @@ import re
 import shlex
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from os.path import commonprefix
 from posixpath import commonpath
 from typing import Final, NamedTuple, Self
 
-from dws.access.exposure import is_password_file
+from dws.access.exposure import is_password_file, passwords_in
+from dws.access.hidden_files import is_named
 from dws.access.password_settings import setting_for
 from dws.access.path_patterns import Pattern
 from dws.access.public_access import PublicAccess
@@ -22,10 +24,9 @@ from dws.protocol.limits import CHUNK_BYTES, GIB, LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Record
 from dws.protocol.names import FILES, folders_above, site_of
 from dws.protocol.releases import File, blob_name
-from dws.protocol.urls import is_rules_file
+from dws.routing import actions
 from dws.routing.proxies import as_rule
-from dws.routing.review import bypass_hazards, serves_file
-from dws.routing.table import Backend, RouteTable, compile_table
+from dws.routing.readers import Readers
 from dws.routing.validation import MAINTENANCE_STATUS, takes_all
 from dws.sdk.calls import ClientCalls, upload_batches
 from dws.sdk.inputs.content_types import content_type
@@ -44,17 +45,21 @@ _SAMPLE_FILES: Final = 100
 
 
 class StoredFile(NamedTuple):
-    """The page that has a file's content. A `version` of 0 stands for the current one."""
+    """The page that has a file's content. A `version` of 0 stands for the current one.
+
+    `is_named` is False for a stored file that visitors do not get if its name is hidden.
+    """
 
     page: str
     digest: bytes
     size: int
     content_type: str = ""
     version: int = 0
+    is_named: bool = True
 
     @classmethod
     def of(cls, record: Record, version: int = 0) -> Self:
-        return cls(record.name, record.digest, record.size, record.content_type, version)
+        return cls(record.name, record.digest, record.size, record.content_type, version, is_named(record))
 
     @classmethod
     def in_release(cls, site: str, file: File) -> Self:
@@ -125,8 +130,23 @@ async def _starts(client: ClientCalls, batch: list[StoredFile]) -> dict[str, byt
 
 #: How many parts of a release's file list are decoded in one go.
 _PARTS_AT_ONCE: Final = 32
-#: The index of an apt or RPM repository, which takes the place of a home page.
-_PACKAGE_INDEX: Final = re.compile(r"/(InRelease|Release|Packages(\.[gx]z)?|repodata/repomd\.xml)\Z")
+#: The index of a repository of packages, which takes the place of a home page.
+_PACKAGE_INDEX: Final = re.compile(
+    r"""
+    \A(/[^/]+){1,3}/index\.yaml\Z                                          # Helm
+    | /(
+        InRelease | Release | (Packages|PACKAGES)(\.\w{2,3})?              # apt, opkg, CRAN
+        | repodata/repomd\.xml | APKINDEX\.tar\.gz | [^/]+\.db\.tar\.\w+   # RPM, Alpine, Arch
+        | packagesite\.\w+ | \w+-repodata | nix-cache-info                 # FreeBSD, Void, Nix
+        | summary\.(sig|idx) | index-v\d\.(jar|json)                       # Flatpak, F-Droid
+        | simple/([^/]+/)?index\.(html|json) | repodata\.json(\.\w+)?      # PyPI, conda
+        | maven-metadata\.xml | @v/list | specs\.4\.8\.gz                  # Maven, Go, RubyGems
+        | packages\.json | 02packages\.details\.txt\.gz                    # Composer, CPAN
+        | appcast\.xml | latest(-mac|-linux)?\.yml                         # Sparkle, Electron
+    )\Z
+    """,
+    re.VERBOSE,
+)
 #: Stands for a file in a folder that is created later.
 _LATER_FILE: Final = "-/-"
 
@@ -136,6 +156,7 @@ class Served:
 
     Attributes:
         hidden: The stored pages that a release covers.
+        sites: The sites whose files are those of a release.
         reviewed: The files in which their deploy has found no secret.
         unlisted: The reason why there may be more files, or "".
     """
@@ -143,12 +164,38 @@ class Served:
     def __init__(self) -> None:
         self.files: dict[str, StoredFile] = {}
         self.hidden: dict[str, StoredFile] = {}
+        self.sites: list[str] = []
         self.reviewed: set[str] = set()
         self.unlisted = ""
 
     def is_stored(self, name: str) -> bool:
         """Return True for an ordinary page, and False for the file of a release."""
         return self.files[name].page == name
+
+    async def opened(
+        self, client: ClientCalls, before: ClusterConfig, after: ClusterConfig,
+        ended_apps: Collection[str] = (),
+    ) -> list[str]:  # fmt: skip
+        """Return the files that an address serves only after a change, the unusual ones first."""
+        apps = await client.internal.app_paths("")
+        old = Readers(before, {}, apps, self.sites)
+        new = Readers(after, {}, [it for it in apps if it not in ended_apps], self.sites)
+        names = (
+            name for name, it in self.files.items() if _serves(new, name, it) and not _serves(old, name, it)
+        )
+        return await client.internal.runner.offload(unusual_first, names)
+
+
+def _serves(readers: Readers, name: str, file: StoredFile, *, over_s3: bool = False) -> bool:
+    """Return True if an address gives a file to visitors, unless its folder has a password.
+
+    The guards of a domain do not count, because no search for secrets is made when one of them ends.
+    """
+    if not is_public(readers.config, name):  # This is much faster than the matcher.
+        return False
+    ways = (it for it in readers.ways(name, is_named=file.is_named) if not (over_s3 and it.host))
+    is_sent = any(type(it.action) is actions.File and not (it.withheld or it.is_private) for it in ways)
+    return is_sent and not readers.passwords(name)
 
 
 class Published(NamedTuple):
@@ -162,7 +209,7 @@ class Published(NamedTuple):
 async def files_published_by(
     client: ClientCalls, config: ClusterConfig, domain: Domain, *, is_deploying: bool = False
 ) -> Published:
-    """Return the files that a new domain would serve. Rule files are not considered.
+    """Return the files in a new domain's reach, whatever its rules and the rule files hide or withhold.
 
     Args:
         is_deploying: Leave out what a new release at the domain's prefix replaces. Sites below it remain.
@@ -174,7 +221,8 @@ async def files_published_by(
     served = await served_files(client, domain.prefix, is_deploying=is_deploying)
 
     def compare() -> Published:
-        files = [it for it in served.files if _is_open(after, it, domain.host)]
+        reached = (it for it in served.files if visibility(after, it, domain.host).is_open)
+        files = [it for it in reached if not setting_for(after, it)]
         return Published(served, files, unusual_first(it for it in files if not is_public(config, it)))
 
     return await client.internal.runner.offload(compare)
@@ -188,12 +236,13 @@ async def domain_hazards(
     if not prefix or setting_for(config, prefix) or is_public(config, prefix + _LATER_FILE):
         return []
     found = await files_published_by(client, config, domain, is_deploying=is_deploying)
-    hazards = await _content_hazards(client, prefix, found.served, found.private)
+    opened = await found.served.opened(client, config, config.changed(domains={domain.host: domain}))
+    hazards = await _content_hazards(client, prefix, found.served, opened)
     bucket = config.buckets.get(top_folder(prefix), DEFAULTS)
     if bucket.is_site is False:
         hazards += await _ignored_passwords(client, found.served, found.private)
     # Django and Flask keep the files that everyone may read in static/.
-    private = [it for it in found.private if not (is_rules_file(it) or it.startswith(f"{prefix}static/"))]
+    private = [it for it in opened if not it.startswith(f"{prefix}static/")]
     narrower = "give the domain a folder that has only public files"
     if prefix == ROOT:
         text = "a domain for / would publish every folder that is not a bucket, including later ones"
@@ -203,7 +252,9 @@ async def domain_hazards(
         hazards.append(exposure(text, narrower, private))
     elif private and bucket.public is False and prefix == f"/{bucket.name}/":
         # Applications keep their data in buckets. A plain folder of downloads needs no home page.
-        if not (is_deploying or any(map(_PACKAGE_INDEX.search, private)) or await _has_site(client, prefix)):
+        has_front_page = any(await client.stat(prefix + it for it in releases.FRONT_PAGES))
+        is_site = is_deploying or has_front_page or prefix[:-1] in found.served.sites
+        if not (is_site or any(map(_PACKAGE_INDEX.search, private))):
             text = f"the domain would publish the private bucket {bucket.name}, which has no home page"
             hazards.append(exposure(text, narrower, private))
     return hazards
@@ -232,17 +283,15 @@ async def bucket_hazards(
         return []
     start = "" if ends_site else commonprefix(opened_keys).partition("*")[0]  # noqa: RUF071 (not paths)
     served = await served_files(client, prefix + start)
-
-    def compare() -> tuple[list[str], list[str]]:
-        opened = [it for it in served.files if _is_open(after, it) and not is_public(before, it)]
-        # Over S3, a public bucket also serves the stored pages that a release hides on the site.
-        return opened, [it for it in served.hidden if _is_open(after, it) and not _is_open(before, it)]
-
-    opened, over_s3 = await client.internal.runner.offload(compare)
-    hazards = await _content_hazards(client, prefix, served, opened, over_s3)
-    hazards += bypass_hazards(before, after, prefix)
+    # Over S3, a public bucket also serves the stored pages that a release hides on the site.
+    old_s3, new_s3 = (partial(_serves, Readers(it), over_s3=True) for it in (before, after))
+    over_s3 = (name for name, it in served.hidden.items() if new_s3(name, it) and not old_s3(name, it))
+    opened, offload = await served.opened(client, before, after), client.internal.runner.offload
+    hazards = await _content_hazards(client, prefix, served, opened, await offload(list, over_s3))
     if not bucket.is_site:
-        rules = filter(is_password_file, served.files if ends_site else opened)
+        rules = (
+            it for it in served.files if is_password_file(it) and (ends_site or not is_public(before, it))
+        )
         readable = [it for it in rules if is_public(after, it) and not setting_for(after, it)]
         hazards += await _ignored_passwords(client, served, readable)
     return hazards
@@ -259,7 +308,8 @@ async def password_removal_hazards(client: ClientCalls, after: ClusterConfig, pr
     if setting_for(after, prefix) or not public_prefixes(after, prefix[:-1]):
         return []
     served = await served_files(client, prefix)
-    opened = (it for it in served.files if is_public(after, it) and not setting_for(after, it))
+    readers = Readers(after, released=served.sites)
+    opened = (name for name, it in served.files.items() if _serves(readers, name, it))
     return await _content_hazards(client, prefix, served, await client.internal.runner.offload(list, opened))
 
 
@@ -270,21 +320,18 @@ async def uncovering_hazards(
     old, domain = before.domains.get(host), after.domains.get(host)
     if not (old and domain and old.prefix and old.prefix == domain.prefix):
         return []
-    actions = [it for it in _covering_rules(after, domain) if it.respond != MAINTENANCE_STATUS]
-    ended = (it for it in _covering_rules(before, old) if it not in actions)
-    folders = [Pattern(it.path).folder for it in ended if not any(takes_all(each, it) for each in actions)]
+    kept = [it for it in _covering_rules(after, domain) if it.respond != MAINTENANCE_STATUS]
+    ended = (it for it in _covering_rules(before, old) if it not in kept)
+    folders = [Pattern(it.path).folder for it in ended if not any(takes_all(each, it) for each in kept)]
     if not folders:
         return []
     path = commonpath([f"{it}/" for it in folders]).rstrip("/")
     served = await served_files(client, prefix := password_prefix(domain, path))
     # The files of a release are meant for visitors.
-    stored = (it for it in served.files if served.is_stored(it))
-    private = [it for it in stored if _is_open(before, it, domain.host) and not _is_open(before, it)]
-    # Only one configuration's compiled rules are cached, so each gets a pass of its own.
-    private = [it for it in private if not serves_file(before, domain, it)]
-    private = [it for it in private if serves_file(after, domain, it)]
+    opened = filter(served.is_stored, await served.opened(client, before, after))
+    private = [it for it in opened if not visibility(before, it).is_open]
     text = f"without the rule or the proxy, {domain.host} would publish the private files at its path"
-    hazards = [exposure(text, "move or remove them first", unusual_first(private))] if private else []
+    hazards = [exposure(text, "move or remove them first", private)] if private else []
     files = ((it, served.files[it]) for it in private)
     secrets = await secret_hazards_among(client, prefix, files, unlisted=served.unlisted if private else "")
     return hazards + [it._replace(remedy="move or remove these files first", option="") for it in secrets]
@@ -300,31 +347,13 @@ async def released_prefix_hazards(
     client: ClientCalls, config: ClusterConfig, released: Collection[str], is_leaving: Callable[[str], bool]
 ) -> list[Hazard]:
     """Return a hazard if a domain would serve the private files that some app prefixes have hidden."""
-    apps, private = list(map(Backend, await client.internal.app_paths(""))), set[str]()
-    for prefix in released:
-        for host in published_at(config, prefix):
-            before = compile_table(config, host, apps)
-            after = compile_table(config, host, (it for it in apps if it.prefix not in released))
-            served = await served_files(client, prefix)
-            stored = (it for it in filter(served.is_stored, served.files) if not is_leaving(it))
-            opened = (it for it in stored if _hides(before, it) and not _hides(after, it))
-            private.update(it for it in opened if _is_open(config, it, host) and not _is_open(config, it))
+    private = set[str]()
+    for prefix in (it for it in released if published_at(config, it)):
+        served = await served_files(client, prefix)
+        stored = filter(served.is_stored, await served.opened(client, config, config, released))
+        private.update(it for it in stored if not (is_leaving(it) or visibility(config, it).is_open))
     text = "without the app's reserved prefix, a domain would publish private files"
     return [exposure(text, "move or remove them first", unusual_first(private))] if private else []
-
-
-def _hides(table: RouteTable, name: str) -> bool:
-    """Return True if a domain does not serve a private stored page."""
-    return bool(table.hides_private or is_rules_file(name) or table.backend_at(name.removeprefix(table.root)))
-
-
-def _is_open(config: ClusterConfig, name: str, host: str = "") -> bool:
-    return visibility(config, name, host).is_open and not setting_for(config, name)
-
-
-async def _has_site(client: ClientCalls, prefix: str) -> bool:
-    has_front_page = any(await client.stat(prefix + it for it in releases.FRONT_PAGES))
-    return has_front_page or await _active_release(client, prefix[:-1]) is not None
 
 
 async def _content_hazards(
@@ -341,8 +370,10 @@ async def _ignored_passwords(client: ClientCalls, served: Served, names: list[st
     """Return a hazard if stored files among `names` have passwords. Their bucket must not be a site."""
     # The rules of a release apply in every bucket.
     found = await client.stat([it for it in names if is_password_file(it) and served.is_stored(it)])
-    guards = await GuardReader(client, {}).read({it.record.name: it.record.version for it in found if it})
-    if not (files := sorted(guards.password_rules)):
+    rules = await GuardReader(client, {}).contents({it.record.name: it.record.version for it in found if it})
+    if not (
+        files := sorted(it for it, data in rules.items() if data is None or passwords_in(it, data).folders)
+    ):
         return []
     text = (
         "the bucket would be readable but not a site, so the passwords in these files would protect nothing"
@@ -375,8 +406,12 @@ async def served_files(client: ClientCalls, prefix: str, *, is_deploying: bool =
 
 async def _apply_release(client: ClientCalls, site: str, prefix: str, served: Served) -> None:
     """Replace a site's files below a prefix with those of its active release, if it has one."""
-    if (release := await _active_release(client, site)) is None:
+    if not any(await client.stat([releases.state_name(site)])):
         return
+    state = releases.read_state(await client.get(releases.state_name(site)))
+    if not (state.hides_pages and (release := state.current)):
+        return
+    served.sites.append(site)
     for name in [it for it in served.files if it.startswith(f"{site}/")]:
         served.reviewed.discard(name)
         if (file := served.files.pop(name)).page == name:
@@ -389,11 +424,3 @@ async def _apply_release(client: ClientCalls, site: str, prefix: str, served: Se
                     served.files[name] = StoredFile.in_release(site, entry)
                     if not release.may_be_secret(path):
                         served.reviewed.add(name)
-
-
-async def _active_release(client: ClientCalls, site: str) -> releases.Release | None:
-    """Return the release that hides a site's ordinary pages, if any."""
-    if not any(await client.stat([releases.state_name(site)])):
-        return None
-    state = releases.read_state(await client.get(releases.state_name(site)))
-    return state.current if state.hides_pages else None

@@ -32,7 +32,9 @@ def test_name_decides_whether_a_file_is_hidden(path):
     (["!.git/"], False, ".git/HEAD .git/config"), (["!*.env"], False, "a.env"), (["!/sub/"], False, ""),
 ])  # fmt: skip
 def test_scan_leaves_out_unnamed_hidden_files_but_no_stray_key(tmp_path, exclude, include_hidden, added):
-    files = dict.fromkeys((".git/HEAD", ".git/config", "a.env", "sub/.x/y", ".zarray"), b"x") | {"id_rsa": KEY}
+    files = dict.fromkeys((".git/HEAD", ".git/config", "a.env", "sub/.x/y", ".zarray"), b"x") | {
+        "id_rsa": KEY
+    }
     hidden = HiddenFiles(exclude, include_hidden=include_hidden)
     plan = scan_tree(tree(tmp_path, files), "/s", exclude=exclude, skips_hidden=hidden.skips)
     assert {it.name.removeprefix("/s/") for it in plan} == {".zarray", "id_rsa", *added.split()}
@@ -53,9 +55,9 @@ def test_file_is_named_only_by_its_owner_in_a_public_place(shared_cluster, tmp_p
     cluster.command("put", local, "--to", folder, "--include-hidden")
     (local / ".a").write_bytes(b"new")
     cluster.command("put", local / ".a", "--to", folder)
-    assert named(cluster, f"{folder}/.a")
+    assert fetch(f"{cluster.gateway}{folder}/.a").body == b"new"
 
-    fs = DwsFileSystem(client=admin)
+    fs = DwsFileSystem(admin.balancer, key=cluster.key())
     fs.copy(f"{folder}/.a", f"{folder}/.copied")
     fs.copy(f"{folder}/.a", f"{folder}/.named", include_hidden=True)
     fs.mv(f"{folder}/.a", f"{folder}/.moved")

@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slow
 
 KEY = b"-----BEGIN PRIVATE KEY-----\nAAAA\n"
 HOME = {"index.html": b"home"}
+CHECKOUT = {".DS_Store": b"a", ".git/config": b"[core]", "prod.env": b"A=1", "id_rsa": KEY}
 PROTECTED = HOME | {"_headers": b"/*\n  Basic-Auth: ann:secret\n"}
 
 
@@ -139,6 +140,9 @@ def test_hazard_stops_every_front_end_until_it_is_accepted(shared_cluster, hazar
     ({}, None, ADD_DOMAIN), (PROTECTED | {"a.pdf": b"a"}, None, ADD_DOMAIN),
     ({"static/a.css": b""}, None, ADD_DOMAIN), ({"a.txt": KEY}, with_password, ADD_DOMAIN),
     ({"a.jpg": b"a"}, None, MAKE_PUBLIC), (HOME, with_proxy, REMOVE_PROXY),
+    (HOME | CHECKOUT, None, ADD_DOMAIN), (CHECKOUT, None, ADD_DOMAIN), (CHECKOUT, None, MAKE_PUBLIC),
+    (CHECKOUT, with_protected_domain, END_PASSWORD), ({"api/.env": b"A=1"}, with_proxy, REMOVE_PROXY),
+    ({"index.yaml": b"apiVersion: v1", "web-1.0.tgz": b"a"}, None, ADD_DOMAIN),
     ({"dists/stable/InRelease": b"", "pool/a.deb": b"", ".well-known/a": b""}, None, ADD_DOMAIN),
 ])  # fmt: skip
 def test_ordinary_change_needs_no_consent(shared_cluster, files, prepare, change):
@@ -146,6 +150,25 @@ def test_ordinary_change_needs_no_consent(shared_cluster, files, prepare, change
     changes = shared_cluster.admin.audit_log()
     change.call(shared_cluster.admin, name)
     assert len(shared_cluster.admin.audit_log()) == len(changes) + 1
+
+
+INDEXES = """
+    charts/index.yaml simple/six/index.html org/a/maven-metadata.xml x86_64/APKINDEX.tar.gz core.db.tar.zst
+    noarch/repodata.json example.org/m/@v/list nix-cache-info src/contrib/PACKAGES.gz
+"""
+
+
+@pytest.mark.parametrize("path", [*INDEXES.split(), "users/7/a/index.yaml", "backup.db", "package.json"])
+def test_index_of_packages_is_recognized_by_its_name(path):
+    assert bool(publication._PACKAGE_INDEX.search(f"/bucket/{path}")) == (path in INDEXES.split())
+
+
+def test_domain_does_not_publish_a_hidden_secret_that_was_named_before(shared_cluster, tmp_path):
+    admin, name = shared_cluster.admin, shared_cluster.bucket(public=True)
+    admin.upload(tree(tmp_path, HOME | {"id_rsa": KEY}), f"/{name}", allow_secret=["id_rsa"])
+    admin.set_bucket(name, public=False)
+    with pytest.raises(dws.Unsafe, match="private keys: id_rsa"):
+        ADD_DOMAIN.call(admin, name)
 
 
 def test_proxy_that_replaces_an_app_does_not_publish_the_apps_bucket(tmp_path):
@@ -294,8 +317,6 @@ def test_s3_policy_gets_the_same_review(shared_cluster):
         open_keys("*")
     with pytest.raises(ClientError, match=r"private keys: tls/a\.txt"):
         open_keys("tls/*", sid="DwsAllowPublic")
-    with pytest.raises(ClientError, match=r"hidden files.*Sid DwsAllowPublic"):
-        open_keys("media/*", "notes/*")
     assert not shared_cluster.admin.internal.config().buckets[name].opened_prefixes
     open_keys("media/*")
     open_keys("media/*", "notes/*", "tls/a.txt", sid="DwsAllowPublic")
