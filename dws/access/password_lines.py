@@ -1,19 +1,20 @@
 """Finds and checks the Basic-Auth rules of a `_headers` file, and copies them to another file.
 
-Only `dws.access.site_rules` decides what a file means, so callers verify a result with a `Comparison`.
+Only `dws.access.site_rules` decides what a file means, so callers verify a result with `changed_passwords`.
 """
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import groupby
+from functools import partial
+from itertools import chain, groupby
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-from dws.access.basic_auth import DEPTH_MAX, Passwords, auth_rule_for
-from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file, passwords_in
+from dws.access.basic_auth import DEPTH_MAX, AuthFiles, AuthRule, Passwords, auth_rule_for
+from dws.access.exposure import guarded_prefix, is_headers_file, is_password_file, passwords_in
 from dws.access.netlify_toml import NetlifyToml, joined_sections, password_headers, split_sections
 from dws.access.password_settings import passwords_for
-from dws.access.site_rules import LINE_MAX, Rules
+from dws.access.site_rules import FILE_MAX_BYTES, LINE_MAX, Rules
 from dws.errors import ErrorReason
 from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard
 from dws.primitives.pasted import decode_text
@@ -64,6 +65,26 @@ def parsed_passwords(files: Mapping[str, bytes | None]) -> dict[str, Passwords]:
     }
 
 
+def sample_names(files: PasswordFiles) -> set[str]:
+    """Return a page name for each rule of some files that sets or lifts a password."""
+    rules = as_headers({name: data for name, data in files.items() if is_password_file(name)}).items()
+    return {guarded_prefix(name) + path[1:] for name, data in rules for path in ("/*", *sample_paths(data))}
+
+
+def changed_passwords(
+    before: PasswordFiles, after: PasswordFiles, names: Iterable[str] = ()
+) -> Iterator[tuple[str, AuthRule, AuthRule | None]]:
+    """Yield each path of a rule, and each of `names`, whose password changes, with its old and new rule."""
+    old, new = parsed_passwords(before), parsed_passwords(after)
+    for name in chain(sample_names(before), sample_names(after), names):
+        if (rule := _rule_for(old, name)) and (other := _rule_for(new, name)) != rule:
+            yield name, rule, other
+
+
+def _rule_for(auth: AuthFiles, name: str) -> AuthRule | None:
+    return None if is_rules_file(name) else auth_rule_for(name, auth)
+
+
 def password_folders(files: Mapping[str, bytes | None]) -> set[str]:
     """Return the folders, such as `/shop/members/`, in which some rule files set a password."""
     rules = {name: it.folders for name, it in parsed_passwords(files).items()}
@@ -72,11 +93,9 @@ def password_folders(files: Mapping[str, bytes | None]) -> set[str]:
 
 def under_two_passwords(config: ClusterConfig, files: Mapping[str, bytes | None]) -> set[str]:
     """Return the paths that need a file's valid password as well as the wider one of a setting."""
-    readable = {name: data for name, data in files.items() if data and is_password_file(name)}
+    readable = {name: data for name, data in files.items() if data}
     auth = parsed_passwords(readable)
-    rules = as_headers(readable).items()
-    samples = (guarded_prefix(name) + path[1:] for name, data in rules for path in sample_paths(data))
-    valid = (it for it in samples if (rule := auth_rule_for(it, auth)) and not rule.error)
+    valid = (it for it in sample_names(readable) if (rule := auth_rule_for(it, auth)) and not rule.error)
     return {it.removesuffix("*") for it in valid if len(passwords_for(config, it, auth)) == 2}
 
 
@@ -138,19 +157,24 @@ def ineffective_passwords(
         names: The pages that are published.
         site: The prefix of their site, if they are a release.
     """
-    root_rules = "" if site is None else f"{site}/_redirects"
-    guards = Guards({it: data for it, data in files.items() if is_password_file(it) or it == root_rules})
-    hazards = list(_missed_folders(guards, {it: files[it] for it in filter(is_headers_file, files)}, names))
+    auth = parsed_passwords(files)
+    root_rules = Rules.parse(b"" if site is None else files.get(f"{site}/_redirects", b""))
+
+    def is_blocked(name: str) -> bool:
+        rule = root_rules.target(name.removeprefix(site or ""), "", page_exists=True)
+        return rule is not None and 400 <= rule.status < 500
+
+    hazards = list(_missed_folders(auth, {it: files[it] for it in filter(is_headers_file, files)}, names))
     for name, data in files.items():
         folder = name[: name.rindex("/") + 1]
         if restricts_access(name, data):
             inside = (it for it in names if it.startswith(folder) and it != name and not is_rules_file(it))
-            if not all(map(guards.rule_for, inside)):
+            if not all(auth_rule_for(it, auth) for it in inside):
                 remedy = "first protect it with `dws password set` or in _headers"
                 hazards.append(_left_open(folder, f"dws does not apply {name}", remedy))
         elif blocks := skipped_blocks(name, data, site):
             meant = (it for it in names if it.startswith(blocks) and not is_rules_file(it))
-            if pages := [it for it in meant if not guards.blocking_file(it)]:
+            if pages := [it for it in meant if not is_blocked(it)]:
                 text = f"a rule in {name} would be skipped, so it would not block files such as"
                 remedy = "correct the rule, or the name, folder or size of that file"
                 hazards.append(Hazard(ErrorReason.NO_EFFECT, text, pages[:1], remedy, ALLOW_PUBLIC))
@@ -174,14 +198,14 @@ def protected_names(config: NetlifyToml, site: str, names: Sequence[str]) -> lis
         return []
     # In a whole project, the rules are for the folder with the built site.
     files = [f"{site}/_headers", *(f"{site}/{folder}/_headers" for folder in config.publish)]
-    guards = Guards(dict.fromkeys(files, "\n".join(config.headers).encode()))
+    auth = parsed_passwords(dict.fromkeys(files, "\n".join(config.headers).encode()))
     # A rule that denies access works in `_redirects` too, so it may have been copied there.
-    if config.refusals or not (guards.password_rules or f"{site}/_redirects" in names):
-        guards = Guards(dict.fromkeys(files))
-    return list(filter(guards.rule_for, names))
+    if config.refusals or not (auth[files[0]].folders or f"{site}/_redirects" in names):
+        auth = parsed_passwords(dict.fromkeys(files))
+    return [it for it in names if _rule_for(auth, it)]
 
 
-def _missed_folders(guards: Guards, files: Mapping[str, bytes], names: Iterable[str]) -> Iterator[Hazard]:
+def _missed_folders(auth: AuthFiles, files: Mapping[str, bytes], names: Iterable[str]) -> Iterator[Hazard]:
     """Find the Basic-Auth rules that name a folder but do not match its files.
 
     Such a rule lacks its `*`, differs in letter case, or starts with the site's prefix in the cluster.
@@ -189,7 +213,7 @@ def _missed_folders(guards: Guards, files: Mapping[str, bytes], names: Iterable[
     meant = {}
     for file, data in files.items():
         site = guarded_prefix(file)[:-1]
-        for sample in sorted(it for it in sample_paths(data) if guards.rule_for(site + it)):
+        for sample in sorted(it for it in sample_paths(data) if _rule_for(auth, site + it)):
             folder = sample.removesuffix("*").rstrip("/") + "/"
             meant[(site + folder).lower()] = site, sample
             if site and folder.startswith(f"{site}/"):
@@ -197,13 +221,36 @@ def _missed_folders(guards: Guards, files: Mapping[str, bytes], names: Iterable[
     for name in names if meant else ():
         folder = next((it for it in folders_above(name) if it.lower() in meant), "")
         # If the folder has its password, this file is exempt on purpose.
-        if folder and not (is_rules_file(name) or guards.rule_for(name) or guards.rule_for(f"{folder}*")):
+        if folder and not (is_rules_file(name) or _rule_for(auth, name) or _rule_for(auth, f"{folder}*")):
             site, sample = meant.pop(folder.lower())
             cause = f"the password for {sample} does not cover {name.removeprefix(site)}"
             yield _left_open(folder, cause, f"write the rule's path as {folder.removeprefix(site)}*")
 
 
-def with_passwords_of(
+def with_live_passwords(live: PasswordFiles, old: PasswordFiles) -> dict[str, bytes]:
+    """Return the `_headers` files to write among the `old` files, so that the `live` passwords stay.
+
+    A path that has no password now gets its old one. Invalid rules are not copied.
+    """
+    auth, changed = parsed_passwords(live), {}
+    headers = as_headers({name: live[name] for name in auth})
+
+    def is_valid(folder: str, path: str) -> bool:
+        return not ((rule := _rule_for(auth, folder + path)) and rule.error)
+
+    def is_replaced(folder: str, path: str) -> bool:
+        return _rule_for(auth, folder + path) is not None and is_valid(folder, path)
+
+    for name in filter(is_headers_file, {*headers, *old}):
+        folder, data = guarded_prefix(name)[:-1], old.get(name, b"")
+        new = _merged(data, headers.get(name, b""), partial(is_replaced, folder), partial(is_valid, folder))
+        # Only the start of a file that is too large was read. Such a file blocks its pages.
+        if new != data and len(data) <= FILE_MAX_BYTES:
+            changed[name] = new
+    return changed
+
+
+def _merged(
     old: bytes, live: bytes, is_replaced: Callable[[str], bool], is_valid: Callable[[str], bool]
 ) -> bytes:
     """Return the file `old` with the passwords of `live`. Those from `netlify.toml` stay in their section.

@@ -96,7 +96,7 @@ class Restore(Plan[_Batch]):
         self._postponed: list[SavedPage] = []
         """The guards that must not be overwritten before the pages that they protect now."""
         self._waiting = SpilledList(list[SavedPage])
-        """The pages that may need one of those guards, and so follow them."""
+        """The pages that may need one of those guards or a missing domain, and so follow them."""
 
     def run(self) -> Generator[PlannedRestore, None, None]:
         """Restore the wanted pages and the configuration, and yield the outcome for each version."""
@@ -140,6 +140,7 @@ class Restore(Plan[_Batch]):
                 yield _reported(PlannedRestore(entry, Outcome.WITHHELD) for entry in page.entries)
             else:
                 yield [_Batch([page])]
+        yield _reported(self.config.publish())
         for _, pages in groupby(self._waiting, lambda it: _stage_of(it.name)):
             self.config.guards.begin_stage()
             yield _batched(pages)
@@ -158,10 +159,11 @@ class Restore(Plan[_Batch]):
                 yield from _batched(pages)
 
     def _without_postponed(self, pages: Iterable[SavedPage]) -> Iterator[SavedPage]:
+        guards = self.config.guards
         for page in pages:
-            if self.config.guards.exposed_by(page.name):
+            if guards.exposed_by(page.name):
                 self._postponed.append(page)
-            elif self._postponed and self.config.guards.lacks_guard(page.name):
+            elif (self._postponed and guards.lacks_guard(page.name)) or guards.needs_domain(page.name):
                 self._waiting.append(page)
             else:
                 yield page
@@ -268,12 +270,9 @@ class Restore(Plan[_Batch]):
             shown = f"{saved.shown} in the backup, and {state.shown} now"
             self._job.reporter.say(f"the active release of {site_of(entry.name)}/ is {shown}")
         if action == Outcome.STORE and (
-            opened := self.config.guards.opened_by(site_of(entry.name), restored)
+            refusal := self.config.guards.switch_refusal(site_of(entry.name), state, restored)
         ):
-            self._job.reporter.warn(
-                f"the backup's release is not activated, because {opened} would lose the password that the"
-                " live release gives it; run `dws password set` first, or use --allow-public"
-            )
+            self._job.reporter.warn(f"the backup's release is not activated, because {refusal}")
             action = Outcome.WITHHELD
         return PlannedRestore(entry, action, version, restored)
 

@@ -2,7 +2,8 @@
 
 Only missing records are stored, so a restore never revives a revoked key or a removed domain. Records that
 protect pages come before all pages, so that no private page is ever public. The others, such as access keys
-and domains, come after the pages. Until then, a bucket that exceeds its quota has a higher one.
+and domains, come after the pages, except those pages that need a domain's guard. Until the end, a
+bucket that exceeds its quota has a higher one.
 
 A restore changes only the records of unused buckets, and of removed buckets whose pages it brings back.
 A restored bucket deletes nothing that its folder already has, and its history begins with the restore.
@@ -175,7 +176,9 @@ def _used_by_others(job: RestoreJob, names: set[str], saved: ClusterConfig, live
 
 
 class ConfigRestore:
-    """A restore of a backup's configuration. Run `before_pages`, restore the pages, then `after_pages`."""
+    """A restore of a backup's configuration. Run `before_pages`, restore the pages, then `publish` and
+    `after_pages`.
+    """
 
     def __init__(self, job: RestoreJob) -> None:
         self._job = job
@@ -266,8 +269,8 @@ class ConfigRestore:
         later = (it for it in self._entries.values() if record_kind(it.name).effect is Effect.PUBLISHES)
         records = {it.name: record_of(it) for it in later} | current | self._stored
         after = ClusterConfig(records.values(), self._client.private_prefixes())
-        self.guards = GuardCheck(self._job, self._guards, self._saved_config, after)
-        self._serving = ClusterConfig((current | self._stored).values(), after.private)
+        serving = ClusterConfig((current | self._stored).values(), after.private)
+        self.guards = GuardCheck(self._job, self._guards, self._saved_config, after, serving)
 
     def _restore_buckets(self, live: ClusterConfig) -> Iterator[PlannedRestore]:
         folders = set()
@@ -410,7 +413,7 @@ class ConfigRestore:
     def has_visitors(self, name: str) -> bool:
         """Return True if people who may not read a page's older versions can read its current one."""
         # Without keys, anyone can read the older versions anyway.
-        return self._job.is_serving and bool(self._job.public_key) and is_public(self._serving, name)
+        return self._job.is_serving and bool(self._job.public_key) and is_public(self.guards.serving, name)
 
     def withholds_older(self, name: str) -> bool:
         """Return True, with a warning, if a page's older versions must not be restored."""
@@ -430,12 +433,19 @@ class ConfigRestore:
             return True
         return False
 
-    def after_pages(self) -> Iterator[PlannedRestore]:
-        """Put the quotas in force, and store all other records that are missing."""
+    def publish(self) -> Iterator[PlannedRestore]:
+        """Store all other records that are missing, such as domains and access keys."""
         if self._entries:
             current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
-            self._apply_quotas(current)
             yield from self._other_records(current)
+            self.guards.serving = ClusterConfig(
+                (current | self._stored).values(), self.guards.serving.private
+            )
+
+    def after_pages(self) -> Iterator[PlannedRestore]:
+        """Put the quotas in force, and store the missing entries of the logs."""
+        if self._entries:
+            self._apply_quotas({record.name: record for record in self._client.list(CONFIG_PREFIX)})
         for prefix, entries in self._logs.items():
             for batch in grouped(entries, _BATCH_PAGES):
                 yield from self._store_log(batch, needs_admin=prefix != AUDIT_PREFIX)

@@ -2,7 +2,7 @@
 
 `file_hazards` looks at the content of new files, where it is cheap to read: before their upload.
 `review_activation` compares a release with the live site, in the step that would activate it.
-`plan_rollback` uses that comparison to keep the site's live passwords.
+`plan_rollback` keeps the site's live passwords.
 """
 
 import secrets
@@ -14,13 +14,17 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from dws.access.exposure import Guards, is_password_file
+from dws.access.exposure import is_password_file
 from dws.access.password_lines import (
     PasswordFiles,
+    changed_passwords,
     ineffective_passwords,
     may_set_passwords,
+    parsed_passwords,
+    password_folders,
     second_password_hazards,
     under_two_passwords,
+    with_live_passwords,
 )
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
@@ -58,16 +62,17 @@ class Changes(Struct, frozen=True):
 
 
 class Review(Struct):
-    """The difference between the live site and a release. `Comparison` describes the fields for passwords.
+    """The difference between the live site and a release.
 
     Attributes:
         live: The number of the active release, or 0.
         changed: The paths that are added, replaced or removed. It is empty for a site without a release.
-        removes: True if any of them is removed.
+        removes: True if any of them is removed. `replaces` is True if any gets other content.
         replaced_edits: Those of them that were edited since the last deploy.
-        unblocked: The public paths that lose a rule such as `/drafts/* /404.html 404!`.
+        unprotected: The paths that lose their password. Anyone can then read those that are `exposed`.
+        unblocked: The public paths that lose another guard, such as `404!` or a rule of their domain.
         doubled: The folders that get a file's password in addition to a wider one of `dws password`.
-        exposes: True if anyone can read something that needed a password.
+        changes_password: True if a path of a rule file loses its password, or gets another.
         protects: True if something that visitors could read is blocked, or gets another password.
         is_open: True if the new release is known to have no passwords.
         incomplete: The reason why the comparison failed, or "".
@@ -82,12 +87,12 @@ class Review(Struct):
     live: int
     changed: Collection[str] = ()
     removes: bool = False
+    replaces: bool = False
     replaced_edits: list[str] = []
-    lost: list[str] = []
     unprotected: list[str] = []
+    exposed: list[str] = []
     unblocked: list[str] = []
     doubled: set[str] = set()
-    exposes: bool = False
     changes_password: bool = False
     protects: bool = False
     is_open: bool = False
@@ -112,13 +117,13 @@ class Review(Struct):
                 exposure, f"the passwords cannot be compared with those of {live}: {self.incomplete}", (),
                 "first protect the whole site with `dws password set`", ALLOW_PUBLIC,
             ),
-            self.exposes and Hazard(
-                exposure, f"this release lacks the password that {live} has, so anyone can read", self.lost,
-                "restore the Basic-Auth rule, or use `dws password set`", ALLOW_PUBLIC,
+            self.exposed and Hazard(
+                exposure, f"this release lacks the password that {live} has, so anyone can read",
+                self.exposed, "restore the Basic-Auth rule, or use `dws password set`", ALLOW_PUBLIC,
             ),
             self.unblocked and Hazard(
-                exposure, f"this release publishes content that the rules of {live} block", self.unblocked,
-                "restore the rule in _redirects", ALLOW_PUBLIC,
+                exposure, f"this release publishes content that the rules of {live} or of a domain block",
+                self.unblocked, "keep its path and its rule, or guard its new path first", ALLOW_PUBLIC,
             ),
             self.replaced_edits and Hazard(
                 ErrorReason.LOSS, "this release replaces edits that were made since the last deploy",
@@ -144,8 +149,10 @@ class Review(Struct):
         """Return the differences that do no harm yet."""
         if is_preview:
             return [f"activating this preview will need consent, as {describe([it])}" for it in self.hazards]
-        lost = Hazard(ErrorReason.EXPOSURE, "this release lacks the password of private files", self.lost)
-        return [describe([lost])] if self.lost and not self.exposes else []
+        lost = Hazard(
+            ErrorReason.EXPOSURE, "this release lacks the password of private files", self.unprotected
+        )
+        return [describe([lost])] if self.unprotected and not self.exposed else []
 
 
 def file_hazards(site: str, heads: Iterable[tuple[str, bytes]], paths: Collection[str]) -> list[Hazard]:
@@ -167,8 +174,8 @@ def file_hazards(site: str, heads: Iterable[tuple[str, bytes]], paths: Collectio
     hazards = secret_hazards(other_files())
     if rule_files:
         hazards += ineffective_passwords(rule_files, [site + it for it in paths], site)
-    for name, rules in Guards(rule_files).password_rules.items():
-        if error := next((it.error for it in rules.values() if it.error), ""):
+    for name, passwords in parsed_passwords(rule_files).items():
+        if error := next((it.error for it in passwords.folders.values() if it.error), ""):
             text = f"an invalid password would block files for every visitor ({error})"
             hazards.append(Hazard(ErrorReason.OUTAGE, text, [name], "correct that file", ALLOW_LOSSES))
     return hazards
@@ -228,6 +235,7 @@ async def review_activation(
             written, removed = await versions.blobs.difference(old, manifest, added.add)
             review.summary = Changes(sorted(added), sorted(written.keys() - added), sorted(removed)).summary()
             review.changed, review.removes = written.keys() | removed.keys(), bool(removed)
+            review.replaces = len(written) > len(added)
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
             if old_paths is None:
@@ -236,29 +244,39 @@ async def review_activation(
                     file: path for path, file in removed.items() if file.size and not is_rules_file(path)
                 }
                 old_paths = {path: origins[file] for path, file in written.items() if file in origins}
-            if old_paths or "/_redirects" in review.changed:
-                review.unblocked = await versions.unblocked(old, manifest, old_paths)
-                review.protects = not is_preview and bool(await versions.unblocked(manifest, old, {}))
-        has_same_rules = bool(old and manifest) and not any(map(is_password_file, review.changed))
-        was_open = live is not None and live.is_open
-        review.is_open = (has_same_rules and was_open) or await _is_open(versions, manifest)
-        if old_paths or not (has_same_rules or was_open or await _is_open(versions, old)):
-            found = await versions.compare(old, manifest, old_paths=old_paths, is_preview=is_preview)
-            # A key that may only deploy must not learn the names of private ordinary pages.
-            review.lost = sorted(found.lost if old and manifest else found.exposed)
-            review.unprotected, review.exposes = sorted(found.unprotected), bool(found.exposed)
-            review.changes_password = found.changes_password
-        if not (has_same_rules or review.is_open or is_preview):
-            back = await versions.compare(manifest, old) if old else None
-            review.protects |= back is None or bool(back.exposed) or back.replaces_password
-            config = await versions.config()
-            if doubled := under_two_passwords(config, await versions.password_files(manifest)):
-                review.doubled = doubled - under_two_passwords(config, await versions.password_files(old))
+        elif manifest:
+            old_paths = await versions.moved_pages(manifest)
+        has_same_rules = bool(old and manifest) and not any(map(is_rules_file, review.changed))
+        has_same_passwords = bool(old and manifest) and not any(map(is_password_file, review.changed))
+        review.is_open = bool(live and live.is_open and has_same_passwords) or not password_folders(
+            await versions.rule_files(manifest)
+        )
+        if old_paths or not has_same_rules:
+            await _review_guards(review, versions, old, manifest, old_paths or {})
     except UNREADABLE as error:
         # A damaged release can be replaced, with consent or behind a password setting.
         if not setting_for(await versions.config(), f"{versions.site}/"):
             review.incomplete = str(error)
     return review
+
+
+async def _review_guards(
+    review: Review, versions: SiteVersions, old: bytes, new: bytes, old_paths: Mapping[str, str]
+) -> None:
+    """Record in a review which guards a switch between two manifests ends, changes and adds."""
+    # A key that may only deploy must not learn the names of private ordinary pages.
+    losses = sorted({it async for it in versions.losses(old, new, old_paths) if new or it.is_open})
+    review.unprotected = [it.path for it in losses if it.had_password]
+    review.exposed = [it.path for it in losses if it.had_password and it.is_open]
+    review.unblocked = [it.path for it in losses if not it.had_password]
+    before, after = await versions.rule_files(old), await versions.rule_files(new)
+    changes = list(changed_passwords(before, after))
+    review.changes_password = bool(changes)
+    review.protects = any(rule and not (rule.error or was.error) for _, was, rule in changes) or await anext(
+        (True async for it in versions.losses(new, old, {}) if it.is_open), False
+    )
+    config = await versions.config()
+    review.doubled = under_two_passwords(config, after) - under_two_passwords(config, before)
 
 
 def edit_record(paths: Iterable[str]) -> tuple[str, ...]:
@@ -273,10 +291,6 @@ def edit_record(paths: Iterable[str]) -> tuple[str, ...]:
 def edits_among(paths: Iterable[str], record: Iterable[str]) -> list[str]:
     edited = set(record)
     return sorted(it for it in paths if not edited.isdisjoint([it, *folders_above(it)]))
-
-
-async def _is_open(versions: SiteVersions, manifest: bytes) -> bool:
-    return not Guards(await versions.password_files(manifest)).password_rules
 
 
 class Switch(NamedTuple):
@@ -301,14 +315,22 @@ async def plan_rollback(versions: SiteVersions, state: SiteState, target: Releas
         return Switch(live, [_copy_notice(site, target)], {}, {})
     if setting_for(await versions.config(), f"{site}/"):
         return plain
-    review = await review_activation(versions, live, target.manifest, old_paths={})
-    if review.incomplete:
-        raise passwords_not_kept(site, target, review.incomplete)
-    if not review.changes_password:
+    try:
+        before, after = await versions.rule_files(live.manifest), await versions.rule_files(target.manifest)
+        names = [site + it async for it in versions.paths(target.manifest)]
+    except UNREADABLE as error:
+        raise passwords_not_kept(site, target, str(error)) from error
+
+    def keeps_passwords(files: PasswordFiles) -> bool:
+        return all(
+            rule and (rule.error or was.error) for _, was, rule in changed_passwords(before, files, names)
+        )
+
+    if keeps_passwords(after):
         return plain
-    written = (await versions.compare(live.manifest, target.manifest)).with_live_passwords()
-    await versions.assume(target.manifest, written)
-    if (await versions.compare(live.manifest, target.manifest)).changes_password:
+    written = with_live_passwords(before, after)
+    versions.assume(target.manifest, after := {**after, **written})
+    if not keeps_passwords(after):
         raise passwords_not_kept(
             site, target, "the Basic-Auth rules are invalid, or overlap with the old ones"
         )

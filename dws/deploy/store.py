@@ -297,7 +297,7 @@ class StepResult(Struct, frozen=True):
     that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
     `lost_front_page` is True if a new release has no index page, although visitors got one until then.
     `warnings` are other messages for the user about a new or activated release.
-    `hosts_behind` has the warnings about hosts that lack a new protection, or a rollback that removes files.
+    `hosts_behind` has the warnings about hosts that lack a new protection, or still have withdrawn files.
     `live_parts` has the active release's file list, as in `parts_beside`, if its deploy has reviewed it.
     `summary` names the first files that differ from the replaced release.
     """
@@ -484,7 +484,8 @@ class ReleaseStore:
             self._versions(), before.current, step.manifest, is_preview=step.is_preview, old_paths=old_paths
         )
         # With `ends_grace`, a deploy is about to give a private site its first domain.
-        review.exposes |= bool(review.lost) and step.ends_grace and old_paths is None
+        if step.ends_grace and old_paths is None:
+            review.exposed = review.unprotected
         hazards = [] if step.is_preview else review.hazards
         if step.consent is None and fence is not None:
             unread = review.changed if before.hides_pages and not review.incomplete else None
@@ -522,15 +523,17 @@ class ReleaseStore:
             state = await self._change(published, step.by, "deploy", detail, fence)
             await self._claim.end()
         was_served = fence is not None and bool(before.shown or earlier)
+        protects = (review.protects and not step.is_preview) or _withdraws(step, before, review, now)
         return StepResult(
             state, lost_front_page=review.lost_front_page, summary=review.summary,
             warnings=warnings + review.notices(is_preview=step.is_preview),
-            hosts_behind=await self._hosts_behind(review) if was_served else [],
+            hosts_behind=await self._hosts_behind() if was_served and protects else [],
         )  # fmt: skip
 
-    async def _hosts_behind(self, review: Review) -> list[str]:
-        runner = self._client.internal.runner
-        return await hosts_behind_warnings(runner, protects=True) if review.protects else []
+    async def _hosts_behind(self) -> list[str]:
+        """Return warnings about the hosts that lack a change, unless visitors can read none of the site."""
+        is_public = await self._pages.public_prefixes()
+        return await hosts_behind_warnings(self._client.internal.runner, protects=True) if is_public else []
 
     def _check_reviewed(self, reviewed: SiteState, state: SiteState) -> None:
         """Raise TryAgain if another release became active after the comparison."""
@@ -636,7 +639,6 @@ class ReleaseStore:
         review = Review(before.shown)
         if switch.release is not before.current:
             review = await self._review_switch(versions, before, release, step)
-        review.protects |= step.grace_s == 0
         now = time.time()
 
         def shown(state: SiteState) -> SiteState:
@@ -662,7 +664,7 @@ class ReleaseStore:
                 raise
             raise passwords_not_kept(self._site, release, str(error)) from error
         warnings, summary = revealed + switch.notices + review.notices(), review.summary
-        behind = await self._hosts_behind(review)
+        behind = await self._hosts_behind() if review.protects or step.grace_s == 0 else []
         return StepResult(state, warnings=warnings, summary=summary, hosts_behind=behind)
 
     async def _review_switch(
@@ -678,6 +680,8 @@ class ReleaseStore:
             review.incomplete = "" if live and live.is_open else review.incomplete
             review.protects |= review.removes or not release.manifest
             if not step.keeps_passwords:
+                # The option names only the passwords, so it does not accept the loss of other guards.
+                require_accepted(Review(review.live, unblocked=review.unblocked).hazards, consent)
                 consent = consent._replace(options=consent.options | {ALLOW_PUBLIC})
         try:
             if release.manifest:
@@ -760,6 +764,14 @@ def _check_base(step: PublishRelease, state: SiteState) -> None:
     # A repeated step finds the release that it has made itself.
     if isinstance(step, PublishEdit) and not state.with_secret(step.secret):
         check_active(state, step.based_on)
+
+
+def _withdraws(step: PublishRelease, before: SiteState, review: Review, now: float) -> bool:
+    """Return True if a deploy takes content from visitors without a grace period."""
+    if not (step.grace_s == 0 or (isinstance(step, PublishEdit) and step.ends_grace)):
+        return not step.is_preview and review.removes and not (step.grace_s or before.grace_s)
+    replaces_files = review.removes or review.replaces or not before.hides_pages
+    return bool(before.in_grace(now)) or (replaces_files and not step.is_preview)
 
 
 def _release_text(release: Release) -> str:

@@ -1,18 +1,19 @@
-"""Reads what a site serves with a given release: its paths, and the password files that apply to them.
+"""Reads what a site serves with a given release: its files, and who can read them.
 
 A version is named by its release's manifest. An empty manifest stands for the site without a release, which
 serves a folder of an outer site's release, or else its ordinary pages.
 """
 
+import re
 import secrets
-from collections.abc import AsyncIterator, Callable, Container, Mapping
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
+from urllib.parse import unquote
 
-from dws.access.basic_auth import password_files_for, states_above
-from dws.access.comparison import Comparison, is_unprotected
-from dws.access.exposure import BlockingChange, Guards, is_password_file
-from dws.access.password_lines import PasswordFiles
+from dws.access.basic_auth import auth_rule_for, states_above, unicode_forms
+from dws.access.exposure import is_password_file, is_redirects_file
+from dws.access.password_lines import PasswordFiles, parsed_passwords, password_folders, sample_names
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import is_opaque
 from dws.access.site_rules import FILE_MAX_BYTES, Rewrite, Rules
@@ -24,11 +25,17 @@ from dws.primitives.plurals import counted
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Record
 from dws.protocol.names import FILES, site_of
-from dws.protocol.releases import FRONT_PAGES, Release, SiteState, read_state, state_name
+from dws.protocol.releases import FRONT_PAGES, File, Release, SiteState, read_state, state_name
+from dws.protocol.urls import is_rules_file
+from dws.routing.actions import Forward
+from dws.routing.proxies import all_proxies
+from dws.routing.readers import Readers, lost_guard
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.publication import FILES_MAX, StoredFile, secret_hazards_among
+from dws.sdk.stored_guards import guards_above
 from dws.tenancy.config import ClusterConfig, is_in_site
+from dws.tenancy.proxies import served_prefix
 from dws.tenancy.records import Domain
 
 #: The errors of a version that is damaged, or too large to compare.
@@ -36,6 +43,39 @@ UNREADABLE: Final = (IntegrityError, NotFound, OverBound, Unavailable)
 _INNER_DOMAINS_MAX: Final = 100
 _HEADERS_FILES_MAX: Final = 1_000
 _HEADERS_MAX_BYTES: Final = 4 * MIB
+
+
+class Loss(NamedTuple):
+    """A file, or a path of a backend, that loses its last guard. It `is_open` if anyone can then read it."""
+
+    path: str
+    had_password: bool
+    is_open: bool
+
+
+def guarded_paths(config: ClusterConfig, files: Mapping[str, bytes | None]) -> Iterator[str]:
+    """Yield the path of each guard as a pattern of page names, which may cover more than the guard."""
+    yield from (*password_folders(files), *(prefix for prefix, _ in config.passwords), *_refused_paths(files))
+    for domain in (it for it in config.domains.values() if it.prefix):
+        yield from (domain.prefix + unquote(it.path[1:]) for it in domain.rules if it.restricts or it.refuses)
+
+
+def _refused_paths(files: Mapping[str, bytes | None], *, of_backends: bool = False) -> Iterator[str]:
+    """Yield the paths that `_redirects` files refuse. For files, only a forced rule counts."""
+    for name in filter(is_redirects_file, files):
+        rules = Rules.parse(files[name] or b"")
+        for origin, path in rules.denials:
+            if of_backends or rules.target(path, "", page_exists=True, origin=origin):
+                yield name.removesuffix("/_redirects") + path
+
+
+def near(patterns: Iterable[str]) -> Callable[[str], object]:
+    """Return a fast test that passes at least the names that some patterns cover, to spare the matcher."""
+    forms = {form for it in patterns for form in unicode_forms(it)}
+    literals = (re.split(r"\*|:[\w-]+", it.rstrip("/"))[:2] for it in forms)
+    return re.compile(
+        "|".join(".*".join(map(re.escape, it)) for it in literals) or "(?!)", re.IGNORECASE
+    ).match
 
 
 class SiteVersions:
@@ -48,58 +88,90 @@ class SiteVersions:
         """The versions of the ordinary password files that were read."""
         self.client = client
         self._config: ClusterConfig | None = None
-        self._headers: dict[bytes, PasswordFiles] = {}
+        self._rule_files: dict[bytes, PasswordFiles] = {}
 
     async def config(self) -> ClusterConfig:
         self._config = self._config or await self.client.internal.config()
         return self._config
 
-    async def compare(
-        self, old: bytes, new: bytes, *, old_paths: Mapping[str, str] | None = None, is_preview: bool = False
-    ) -> Comparison:
-        """Compare the passwords of two manifests. `old_paths` maps each renamed file to its old path."""
-        before, after = await self.password_files(old), await self.password_files(new)
-        config, outer = await self.config(), await self._outer_files()
-        comparison = Comparison(config, self.site, outer, before, after, is_preview=is_preview)
-        async for path in self._paths(new):
-            comparison.add(path, old_paths.get(path, "") if old_paths else "")
-        return comparison
+    async def losses(self, old: bytes, new: bytes, old_paths: Mapping[str, str]) -> AsyncIterator[Loss]:
+        """Yield what loses its guard if one version replaces another. Only `Readers` decides that.
 
-    async def unblocked(self, old: bytes, new: bytes, old_paths: Mapping[str, str]) -> list[str]:
-        """Return the files and app paths that a rule blocks in one release, but not in another."""
-        change = BlockingChange(*[await self.blobs.rule_file(it, "/_redirects") for it in (old, new)])
-        if not change.had_blocking_rules:
-            return []
-        paths = {it async for it in self._paths(new) if change.opens_file(it, old_paths.get(it, it))}
-        paths.update(change.opened_app_paths(await self.client.internal.app_paths(self.site)))
-        if not paths:
-            return []
-        config = await self.config()
-        guards = Guards({**await self._outer_files(), **await self.password_files(new)})
-        return sorted(it for it in paths if is_unprotected(config, guards, self.site + it))
+        It is asked about the renamed files, which `old_paths` maps to their old paths, and about the files
+        that lose a rule of their own site. The guards of all others stay as they are.
+        """
+        site, config = self.site, await self.config()
+        old_files, new_files = await self.rule_files(old), await self.rule_files(new)
+        differing = {name: data for name, data in old_files.items() if new_files.get(name) != data}
+        if not (old_paths or differing):
+            return
+        outer = {it: await self._served(it) for it in guards_above([site]) if site and is_rules_file(it)}
+        apps = [site + it for it in await self.client.internal.app_paths(site)]
+        before = Readers(config, {**outer, **old_files}, apps, await self._released(old))
+        after = Readers(config, {**outer, **new_files}, apps, await self._released(new))
+        was_guarded = near(guarded_paths(config, {**outer, **old_files}))
+        was_refused = near(_refused_paths(differing))
+        old_auth, new_auth = parsed_passwords(old_files), parsed_passwords(new_files)
 
-    async def password_files(self, manifest: bytes) -> PasswordFiles:
-        """Return the password files in a version."""
-        if manifest not in self._headers:
-            self._headers[manifest] = await self.read(manifest, is_password_file)
-        return self._headers[manifest]
+        def may_lose_rule(name: str) -> object:
+            return was_refused(name) or (not auth_rule_for(name, new_auth) and auth_rule_for(name, old_auth))
+
+        async for path in self.paths(new):
+            name, origin = site + path, site + old_paths.get(path, path)
+            if was_guarded(name) and may_lose_rule(name) and lost_guard(before, after, name, name):
+                origin = name
+            elif origin == name or not (was_guarded(origin) and lost_guard(before, after, origin, name)):
+                continue
+            shown = origin.removeprefix(site) if old else path
+            yield Loss(shown, bool(before.passwords(origin)), after.is_open(name))
+        proxies = (served_prefix(config, it.host, f"{it.path}/") for it in all_proxies(config))
+        rules = (
+            *sample_names(old_files),
+            *sample_names(new_files),
+            *_refused_paths(old_files, of_backends=True),
+        )
+        for name in sorted(it for it in {*apps, *proxies, *rules} if it.startswith(f"{site}/")):
+            for host, path in after.addresses(name):
+                way = after.way(host, path)
+                if type(way.action) is Forward and way.is_open and before.way(host, path).guards:
+                    yield Loss(name.removeprefix(site), bool(before.passwords(name)), True)
+
+    async def rule_files(self, manifest: bytes) -> PasswordFiles:
+        """Return the rule files that apply in a version. A release's `_redirects` file is at its root."""
+
+        def applies(path: str) -> bool:
+            return is_password_file(path) or (path == "/_redirects" if manifest else is_redirects_file(path))
+
+        if manifest not in self._rule_files:
+            self._rule_files[manifest] = await self.read(manifest, applies)
+        return self._rule_files[manifest]
+
+    async def moved_pages(self, manifest: bytes) -> dict[str, str]:
+        """Map the files of a first release to the ordinary pages with their content under other paths."""
+        files = await self.blobs.files(manifest)
+        paths, found = {file: path for path, file in files.items() if file.size}, {}
+        async for record in pages_of(self.client, f"{self.site}/", FILES).records():
+            path = record.name.removeprefix(self.site)
+            if path not in files and (new_path := paths.get(File(record.digest, record.size))):
+                found[new_path] = path
+        return found
 
     async def read(self, manifest: bytes, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
         """Return the content of some rule files by name. `is_wanted` chooses them by their paths."""
         files, size_bytes = {}, 0
-        async for path in self._paths(manifest):
+        async for path in self.paths(manifest):
             if is_wanted(path):
                 name = self.site + path
                 files[name] = await (self.blobs.head(manifest, path) if manifest else self._served(name))
                 size_bytes += len(files[name])
                 if len(files) > _HEADERS_FILES_MAX or size_bytes > _HEADERS_MAX_BYTES:
                     limit = f"{_HEADERS_FILES_MAX:,} files and {_HEADERS_MAX_BYTES:,} bytes"
-                    raise OverBound(f"too many _headers and netlify.toml files to compare (limit: {limit})")
+                    raise OverBound(f"too many rule files to compare (limit: {limit})")
         return files
 
-    async def assume(self, manifest: bytes, written: PasswordFiles) -> None:
-        """Let later comparisons see a version with the password files that a rollback will write."""
-        self._headers[manifest] = {**await self.password_files(manifest), **written}
+    def assume(self, manifest: bytes, files: PasswordFiles) -> None:
+        """Let later reviews see a version with the rule files that a rollback gives it."""
+        self._rule_files[manifest] = files
 
     async def has_front_page(self, manifest: bytes) -> bool:
         """Return True if a release, or else the ordinary pages, have an index page or a redirect for `/`."""
@@ -127,7 +199,7 @@ class SiteVersions:
     async def outer_site_with_files(self) -> str:
         """Return the prefix of an outer site whose active release has files in this site's folder, or ""."""
         outer = await self._outer_release(f"{self.site}/")
-        return f"{outer[0]}/" if outer and [it async for it in self._paths(b"")] else ""
+        return f"{outer[0]}/" if outer and [it async for it in self.paths(b"")] else ""
 
     async def domains_of_inner_pages(self) -> list[str]:
         """Return the domains that serve ordinary pages from a folder inside this site."""
@@ -141,7 +213,7 @@ class SiteVersions:
                     hosts.append(domain.host)
         return hosts
 
-    async def _paths(self, manifest: bytes) -> AsyncIterator[str]:
+    async def paths(self, manifest: bytes) -> AsyncIterator[str]:
         folder = f"{self.site}/"
         if manifest:
             names = (self.site + path async for path in self.blobs.paths(manifest))
@@ -154,11 +226,13 @@ class SiteVersions:
             if name.startswith(folder):
                 yield name.removeprefix(self.site)
 
-    async def _outer_files(self) -> PasswordFiles:
-        return {name: await self._served(name) for name in password_files_for(self.site) if self.site}
+    async def _released(self, manifest: bytes) -> list[str]:
+        """Return the site whose release has the files of a version, if any."""
+        outer = None if manifest else await self._outer_release(f"{self.site}/")
+        return [self.site] if manifest else [outer[0]] if outer else []
 
     async def _served(self, name: str) -> bytes:
-        """Return the password file that applies under a name outside this site's releases, or b""."""
+        """Return the rule file that applies under a name outside this site's releases, or b""."""
         if outer := await self._outer_release(name):
             site, manifest = outer
             return await ReleaseBlobs(self.client, site).head(manifest, name.removeprefix(site))

@@ -7,18 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.access.basic_auth import digests_of
-from dws.access.comparison import Comparison
-from dws.access.exposure import Guards, removal_order
+from dws.access.basic_auth import auth_rule_for, digests_of
+from dws.access.exposure import removal_order
 from dws.access.netlify_toml import NetlifyToml
-from dws.access.password_lines import protected_names
+from dws.access.password_lines import parsed_passwords, protected_names
 from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Redirect, Rewrite, Rules
 from dws.deploy.project import local_site, uploaded_site
-from dws.deploy.review import Review
 from dws.deploy.rule_files import RuleChanges, check_passwords_kept, lost_section_warnings, rule_changes
 from dws.errors import BadRequest, Refused
 from dws.sdk.inputs.file_scan import scan_tree
-from dws.tenancy.config import ClusterConfig
 
 HEADER = '[[headers]]\nfor = "/admin/*"\n[headers.values]\n'
 PASSWORD = HEADER + 'Basic-Auth = "ann:secret"\n'
@@ -227,17 +224,6 @@ def test_rule_files_of_other_hosts_cause_a_warning(tmp_path: Path) -> None:
         assert [name in text for text in told] == [True, True]
 
 
-def test_deploy_warns_of_a_removed_password_but_not_of_a_changed_one():
-    def warnings(new: bytes) -> list[str]:
-        old = b"/admin/*\n  Basic-Auth: ann:one\n"
-        comparison = Comparison(ClusterConfig([]), "", {}, {"/_headers": old}, {"/_headers": new})
-        return Review(3, lost=sorted(comparison.lost)).notices()
-
-    [warning] = warnings(b"")
-    assert "lacks the password of private files: /admin" in warning
-    assert not warnings(b"/admin/*\n  Basic-Auth: ann:two\n")
-
-
 def test_password_from_netlify_toml_can_be_moved_or_removed_but_not_forgotten():
     old, own = changes(PASSWORD).written["/_headers"], b"/admin/*\n  Basic-Auth: ann:one\n"
     for new in (own, own.replace(b"/admin", b""), changes("").written["/_headers"]):
@@ -288,15 +274,15 @@ def test_put_finds_the_files_that_netlify_toml_may_protect(config, protected):
     ],
 )
 def test_stored_netlify_toml_applies_its_password_or_blocks_its_folder(config, statuses):
-    guards = Guards({"/a/netlify.toml": config.encode()})
-    rules = map(guards.rule_for, ("/a/x", "/a/ADMIN/x", "/a/dist/admin/x"))
+    auth = parsed_passwords({"/a/netlify.toml": config.encode()})
+    rules = (auth_rule_for(it, auth) for it in ("/a/x", "/a/ADMIN/x", "/a/dist/admin/x"))
     assert [it.refusal([]).status if it else 200 for it in rules] == statuses
 
 
 @pytest.mark.parametrize(("path", "user"), [("/*", "ann"), ("/admin/*", "bob"), ("/admin/x", "bob")])
 def test_headers_file_wins_over_netlify_toml_unless_its_path_is_wider(path, user):
     files = {"/netlify.toml": PASSWORD.encode(), "/_headers": f"{path}\n Basic-Auth: bob:secret".encode()}
-    assert Guards(files).rule_for("/admin/x").digests == digests_of(f"{user}:secret")
+    assert auth_rule_for("/admin/x", parsed_passwords(files)).digests == digests_of(f"{user}:secret")
 
 
 def test_netlify_toml_is_removed_after_its_pages():

@@ -163,6 +163,6 @@ def test_guessing_is_bounded_and_delays_neither_known_visitors_nor_other_buckets
 def test_restore_knows_which_pages_have_lost_their_password(name, lost):
     job = RestoreJob(Mock(stat=list), Mock(), "", Mock())
     live = config_of(SitePassword("/shop/team/", "new"))
-    assert GuardCheck(job, [], CONFIG, live).withholds(name) == bool(lost)
+    assert GuardCheck(job, [], CONFIG, live, live).withholds(name) == bool(lost)
     assert not lost or f"password of {lost} " in job.reporter.warn.call_args.args[0]
-    assert not GuardCheck(job, [], CONFIG, CONFIG).withholds(name)
+    assert not GuardCheck(job, [], CONFIG, CONFIG, CONFIG).withholds(name)

@@ -1,4 +1,4 @@
-"""What an activation takes from a site, and how a rollback keeps its passwords."""
+"""How a rollback keeps a site's passwords, and the checks of a release that need no cluster."""
 
 from pathlib import Path
 
@@ -6,16 +6,19 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from dws.access.comparison import Comparison
-from dws.access.exposure import BlockingChange, Guards
-from dws.access.password_lines import ineffective_passwords
+from dws.access.basic_auth import auth_rule_for
+from dws.access.password_lines import (
+    changed_passwords,
+    ineffective_passwords,
+    parsed_passwords,
+    with_live_passwords,
+)
 from dws.access.site_rules import Rules
 from dws.deploy.deploy import Contents, rearranged
 from dws.deploy.review import edit_record, edits_among
 from dws.deploy.rule_files import check_passwords_kept, joined_sections
 from dws.errors import BadName, BadRequest, NotFound, Refused
 from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile
-from dws.tenancy.config import ClusterConfig
 
 PATHS = ("/index.html", "/a.pdf", "/team/index.html", "/team/a.pdf", "/team/hr/pay.html")
 #: The folder of a `_headers` file, and a pattern in it.
@@ -33,29 +36,8 @@ def headers(site: str, places: list[tuple[str, str]], password: str) -> dict[str
     }
 
 
-def compared(site: str, before: dict[str, bytes], after: dict[str, bytes]) -> Comparison:
-    comparison = Comparison(ClusterConfig([]), site, {}, before, after)
-    for path in PATHS:
-        comparison.add(path)
-    return comparison
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "lost"),
-    [
-        (rule("/*"), b"", {"/"}),
-        (rule("/*"), rule("/*.pdf"), {"/"}),
-        (rule("/*"), rule("/*", "two"), set()),
-        (rule("/*"), rule("/*") + b"/team/*\n  ! Basic-Auth\n", {"/team"}),
-        (rule("/team/*"), rule("/team"), {"/team"}),
-        (rule("/team/*"), rule("/*"), set()),
-        (rule("/api/*"), b"", {"/api"}),
-        (b"Basic-Auth: ann:one", b"", {"/"}),
-    ],
-)
-def test_comparison_names_the_paths_that_lose_their_password(before: bytes, after: bytes, lost: set[str]):
-    found = compared("/s", {"/s/_headers": before}, {"/s/_headers": after})
-    assert found.lost == found.exposed == lost
+def is_changed(before: dict[str, bytes], after: dict[str, bytes], site: str = "") -> bool:
+    return any(changed_passwords(before, after, [site + it for it in PATHS]))
 
 
 @given(st.sampled_from(["", "/s"]), *[st.lists(st.sampled_from(PLACES), max_size=2)] * 2)
@@ -63,32 +45,29 @@ def test_comparison_names_the_paths_that_lose_their_password(before: bytes, afte
 @example("/s", [("", "/*")], [("/team", "/hr/*")])
 def test_rollback_keeps_live_passwords_and_other_paths_keep_their_old_ones(site, live_places, old_places):
     live, old = headers(site, live_places, "current"), headers(site, old_places, "old")
-    found = compared(site, live, old)
-    merged = old | found.with_live_passwords()
+    merged = old | with_live_passwords(live, old)
     for path in PATHS:
-        now, then, kept = (Guards(it).rule_for(site + path) for it in (live, old, merged))
-        assert (path in found.unprotected) == bool(now and not then)
+        now, then, kept = (auth_rule_for(site + path, parsed_passwords(it)) for it in (live, old, merged))
         assert kept == (now or then)
     assert b"".join(merged.values()).count(b"X-Kept") == len(old_places)
 
 
 def test_old_rule_that_would_override_a_live_password_is_noticed():
     live, old = {"/_headers": rule("/*.pdf")}, {"/_headers": rule("/team/*", "old")}
-    assert compared("", live, old | compared("", live, old).with_live_passwords()).replaces_password
+    assert is_changed(live, old | with_live_passwords(live, old))
 
 
 def test_kept_password_from_netlify_toml_still_cannot_be_forgotten():
     live = {"/_headers": joined_sections("", rule("/*").decode(), "")}
     with pytest.raises(Refused, match="comes from"):
-        check_passwords_kept(compared("", live, {}).with_live_passwords()["/_headers"], b"")
+        check_passwords_kept(with_live_passwords(live, {})["/_headers"], b"")
 
 
 def test_password_in_a_stored_netlify_toml_is_compared_and_kept():
     toml = {"/s/netlify.toml": b'[[headers]]\nfor = "/team/*"\n[headers.values]\nBasic-Auth = "ann:toml"\n'}
     for live, old in ((toml, {}), ({"/s/_headers": rule("/team/*")}, toml)):
-        found = compared("/s", live, old)
-        assert found.changes_password
-        assert not compared("/s", live, old | found.with_live_passwords()).changes_password
+        assert is_changed(live, old, "/s")
+        assert not is_changed(live, old | with_live_passwords(live, old), "/s")
 
 
 def test_long_record_of_edits_is_shortened_and_still_covers_them():
@@ -158,23 +137,3 @@ def test_password_that_misses_its_folder_gets_the_right_path_as_advice(data: byt
 def test_mistyped_password_blocks_its_pages_and_is_not_sent(name: str, blocks: bool):
     rules = Rules.parse(headers=f"/*\n  {name}: ann:secret".encode())
     assert (bool(rules.passwords.rule_for("/a")), bool(rules.headers("/a"))) == (blocks, not blocks)
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "unblocked"),
-    [
-        (b"/team/hr/* /no 404!\n/api/debug /no 404", b"", ["/team/hr/pay.html", "/api/debug"]),
-        (b"https://a.test/a.pdf /no 410!", b"/a.pdf /no 410", ["/a.pdf"]),
-        (b"/team/hr/* /no 404!", b"/team/* /no 410!", []),
-        (b"/removed/* /no 404!", b"", []),
-        (b"/a.pdf /down 503!\n/index.html /b 301!\n/* /404.html 404", b"", []),
-    ],
-)
-def test_change_of_rules_opens_only_content_that_was_denied(
-    before: bytes, after: bytes, unblocked: list[str]
-):
-    change = BlockingChange(before, after)
-    assert [
-        *(it for it in PATHS if change.opens_file(it, it)),
-        *change.opened_app_paths(["/api/"]),
-    ] == unblocked
