@@ -5,7 +5,7 @@ the folders read, because a rule file may supply the missing guard, or no file m
 """
 
 import socket
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -17,7 +17,7 @@ from dws.config.change import REMOVE, Change
 from dws.config.marks import mark_path, mark_prefix
 from dws.config.tables import WHOLE_BUCKET
 from dws.errors import ErrorReason
-from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, exposure
+from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, NAMED_MAX, Hazard, exposure
 from dws.primitives.printable import shell_word
 from dws.protocol.names import folders_above
 from dws.routing.actions import Forward
@@ -54,7 +54,10 @@ class GuardReview:
         self._changes = [it for it in changes if _affects_guards(it)]
         self._hosts = {it.host for it in self._changes if it.host}
         # Ending all passwords of a folder is the very purpose of the command that does it.
-        ended = (it.new for it in self._changes if it.is_reviewed and isinstance(it.new, SitePassword))
+        # Other passwords end because they have followed their domain.
+        removals = [it for it in self._changes if isinstance(it.new, SitePassword) and it.action == REMOVE]
+        ended = [it.new for it in removals if it.is_reviewed or it.is_implied]
+        self._ends_user = len(ended) < len(removals)
         self._guarded = before.with_records(*ended, *self._returning_domains())
         """The configuration whose guards must not be lost."""
         domains = (it.domains.get(host) for it in (self._guarded, after) for host in self._hosts)
@@ -170,7 +173,7 @@ class GuardReview:
     def _closing(self, closed: dict[Place, str]) -> Iterator[Hazard]:
         if not closed:
             return
-        place = min(closed)
+        place = _shown(closed)[0]
         mark = f'add the rule {{ path = "{mark_path(place)}", public = true }} to {place.host}'
         if not place.host:
             bucket, prefix = mark_prefix(self._after, place)
@@ -180,23 +183,21 @@ class GuardReview:
         remedy = "give them a guard too" if place.host else "make the folder private"
         # A file says everything itself, so no flag adds a mark to it.
         if any(it.mark for it in self._changes):
-            yield Hazard(ErrorReason.EXPOSURE, text, _shown(closed), f"{remedy}, or {mark}")
+            yield Hazard(ErrorReason.EXPOSURE, text, _names(closed), f"{remedy}, or {mark}")
         else:
-            yield Hazard(ErrorReason.EXPOSURE, text, _shown(closed), remedy, ALLOW_PUBLIC)
+            yield Hazard(ErrorReason.EXPOSURE, text, _names(closed), remedy, ALLOW_PUBLIC)
 
     def _losing(self, lost: Collection[Place]) -> Iterator[Hazard]:
-        if not lost:
-            return
-        place, remedy = min(lost), "keep their guards"
-        old, new = (it.domains.get(place.host) for it in (self._guarded, self._after))
-        if any(isinstance(it.new, SitePassword) and it.action == REMOVE for it in self._changes):
-            remedy = "add another user first"
-        elif old and new and old.prefix != new.prefix:
-            folder = password_prefix(new, Pattern(place.pattern).folder)
-            remedy = f"first guard them, as with `dws password set {shell_word(shown_prefix(folder))} USER`"
-        yield exposure(
-            "anyone could read these paths, which would lose their last guard", remedy, _shown(lost)
-        )
+        folders = set()
+        for place in _shown(lost):
+            old, new = (it.domains.get(place.host) for it in (self._guarded, self._after))
+            if old and new and old.prefix != new.prefix:
+                folders.add(password_prefix(new, place.pattern.partition("*")[0].rpartition("/")[0]))
+        commands = [f"`dws password set {shell_word(shown_prefix(it))} USER`" for it in sorted(folders)]
+        remedy = f"first run {' and '.join(commands[:NAMED_MAX])}" if commands else "keep their guards"
+        text = "anyone could read these paths, which would lose their last guard"
+        if lost:
+            yield exposure(text, "add another user first" if self._ends_user else remedy, _names(lost))
 
     def _lifted_passwords(self, after: Survey) -> Iterator[Hazard]:
         """Yield a hazard if an exemption lifts all of a password, or a key's exemption a part of it."""
@@ -207,7 +208,7 @@ class GuardReview:
             text = (
                 "the password would not protect these paths, because a rule with `no_password` exempts them"
             )
-            yield Hazard(ErrorReason.NO_EFFECT, text, _shown(lifted), "first narrow or remove that rule")
+            yield Hazard(ErrorReason.NO_EFFECT, text, _names(lifted), "first narrow or remove that rule")
         # An admin knows its own exemptions, but not those that a key has added.
         keys = [it for it in self._after.keys.values() if it.domains] if prefixes else []
         exempt = [
@@ -275,9 +276,13 @@ def _covers(place: Place, path: str) -> bool:
     )
 
 
-def _shown(places: Collection[Place]) -> Sequence[str]:
-    """Return the names of some places, without a path whose contents are among them."""
-    return sorted(str(it) for it in places if Place(it.host, f"{it.pattern.rstrip('/')}/*") not in places)
+def _shown(places: Collection[Place]) -> list[Place]:
+    """Return some places in order, without a path whose contents are among them."""
+    return sorted(it for it in places if Place(it.host, f"{it.pattern.rstrip('/')}/*") not in places)
+
+
+def _names(places: Collection[Place]) -> list[str]:
+    return list(map(str, _shown(places)))
 
 
 def _resolved(host: str) -> list[str]:

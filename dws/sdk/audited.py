@@ -9,8 +9,9 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -20,11 +21,14 @@ from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry, with_records
-from dws.tenancy.records import Domain, Proxy, Setting, extra_of, page_of, setting_of
+from dws.tenancy.records import Domain, Proxy, Rule, Setting, extra_of, page_of, setting_of
 from dws.tenancy.records.domains import DOMAIN_KIND, RulePart, split_domain
 from dws.tenancy.records.marks import Mark, mark_in, with_mark
 from dws.tenancy.records.registry import check_readable, removal_time
 from dws.tenancy.rewriting import DROPS_RULES, rewritten
+
+#: A removed domain has one page. If its guarded paths take more than this, all paths count as guarded.
+_GUARDED_PATHS_BYTES: Final = 1_500
 
 
 def local_user() -> str:
@@ -113,13 +117,22 @@ def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWr
     if not isinstance(new := write.record, Domain):
         return [write]
     if new.removed_at:
-        new = replace(new, rules=(), aliases=(), listings=False, rule_parts=None, certificate="")
+        new = replace(
+            new, rules=_guarded_paths(new), aliases=(), listings=False, rule_parts=None, certificate=""
+        )
     (head, parts), old = split_domain(new), DOMAIN_KIND.read(stored)
     if old and old.rule_parts and not new.rule_parts:
         unused = range(len(parts), old.rule_parts[0])
         parts += (RulePart(new.host, it, removed_at=time.time()) for it in unused)
     extra = extra_of(head) | DROPS_RULES
     return [write._replace(record=head, extra=extra), *(RecordWrite.of(it, ANY) for it in parts)]
+
+
+def _guarded_paths(domain: Domain) -> tuple[Rule, ...]:
+    """Return what a removed domain remembers of its guards, so that it cannot return without them."""
+    guards = (it for it in domain.rules if it.refuses or replace(it, deny=()).restricts)
+    rules = tuple(Rule(path=it.path, methods=it.methods, block=True) for it in guards if not it.match_headers)
+    return rules if len(msgspec.json.encode(rules)) <= _GUARDED_PATHS_BYTES else (Rule(block=True),)
 
 
 async def write_status(client: ClientCalls, write: RecordWrite, timeout_s: float) -> int:

@@ -223,9 +223,9 @@ class _DomainMove:
 
     def hazards(self) -> list[Hazard]:
         """Return a hazard if the new folder has passwords that the domain has had, and has ended since."""
-        config, target = self._config, shown_prefix(self._target)
-        old, new = (_settings_around(config, it) for it in (self._source, self._target))
-        paths = sorted(f"/{it[0]}" for it in new.keys() - old if self._may_be_revoked(new[it], *it))
+        target = shown_prefix(self._target)
+        new = _settings_around(self._after, self._target)
+        paths = sorted(f"/{it[0]}" for it in new if self._may_be_revoked(new[it], *it))
         text = f"{self._new.host} would accept other passwords, those of {target}, for"
         return [exposure(text, "", paths)] if paths else []
 
@@ -253,7 +253,7 @@ class _DomainMove:
         self._after = self._config.with_records(*self.changes)
 
     def _may_be_revoked(self, own: PasswordSetting, path: str, previews: bool) -> bool:
-        """Return True if a password that only the new folder has may be a copy that has been replaced."""
+        """Return True if a password of the new folder may be a copy that has been replaced."""
         config, prefix = self._config, self._source + path
         before = setting_for(config, prefix, previews)
         had_one = before or any(page_of(it) in config.records for it in _copies(config, own, prefix))

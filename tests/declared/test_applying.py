@@ -154,14 +154,14 @@ def test_whole_plan_is_reviewed_before_anything_changes(file):
         '[[passwords]]\npath = "@.test"\nuser = "ann"\nsecret_env = "P"\n',
     )
     admin.create_bucket(file.name)
-    admin.put({f"/{file.name}/index.html": b"home", f"/{file.name}/.env": b"A=1"})
-    with pytest.raises(dws.Unsafe, match=r"\.env"):
+    admin.put({f"/{file.name}/index.html": b"home", f"/{file.name}/a.db": b"SQLite format 3\0"})
+    with pytest.raises(dws.Unsafe, match=r"a\.db"):
         file.apply("[buckets.@]\n" + site)
     done = file.apply("[buckets.@]\n" + site + guard + password, env={"P": "1"})
     assert done == ["change bucket", "add password", "add domain"]
-    admin.remove([f"/{file.name}/.env"])
+    admin.remove([f"/{file.name}/a.db"])
     log = admin.audit_log()
-    for text in (site + password, site + guard):
+    for text in (site, site + guard):
         with pytest.raises(dws.Unsafe, match="allow_public=True"):
             file.apply("[buckets.@]\nquota = '1GB'\n" + text)
     assert file.cluster.command("apply", file.path, "--dry-run", check=False).exit_code == exits.UNSAFE
@@ -263,7 +263,7 @@ def test_random_files_with_kills_expose_nothing_and_end_as_declared(file, seed, 
     def text_of(model):
         lines = []
         for site, (guard, number) in model.items():
-            rules = f'{{ path = "/n", respond = {number} }}' + ', { path = "/", block = true }' * (
+            rules = f'{{ path = "/n", respond = {number} }}' + ', { path = "/index.html", block = true }' * (
                 guard == "rule"
             )
             lines.append(f'[domains."{site}.@.test"]\nsite = "/@/{site}"\nrules = [{rules}]')

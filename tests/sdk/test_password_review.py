@@ -27,7 +27,7 @@ LOCKED = FILES | {"_headers": b"/members/*\n  Basic-Auth: ann:file\n"}
 BLOCKED = FILES | {"_redirects": b"/members/* / 404!"}
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def upstream():
     with running_upstream() as url:
         yield url
@@ -109,7 +109,7 @@ def test_moved_domain_keeps_its_proxies_passwords_and_hsts(shared_cluster, tmp_p
     admin.set_domain(shop.host, hsts_s=60)
     with pytest.raises(dws.Unsafe, match="has no files"):
         admin.set_domain(shop.host, to=f"{new.folder}typo")
-    with pytest.raises(dws.Unsafe, match="would lose the passwords"):
+    with pytest.raises(dws.Unsafe, match="would lose their last guard"):
         admin.set_domain(shop.host, to="/")
     shared_cluster.command("domain", "set", shop.host, "--to", new.folder)
     assert [shop.visit("/new"), shop.visit("/api/"), shop.visit("/api/", "ann:1")] == [200, 401, 200]
@@ -151,9 +151,6 @@ def test_preview_password_follows_the_domain(shared_cluster, tmp_path):
     admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
     new = Shop(shared_cluster, tmp_path)
     admin.set_password(shop.folder, "rev", "1", previews=True)
-    with pytest.raises(dws.Unsafe, match=f"password set {new.folder} USER --previews"):
-        admin.set_domain(shop.host, to=new.folder)
-    admin.remove_domain(new.host)
     admin.set_domain(shop.host, to=new.folder)
     path = dws.Site(admin, new.folder).deploy(new.directory, preview=True).release.preview_path
     link = fetch(shared_cluster.gateway + path.removeprefix(new.folder[:-1]), headers={"Host": shop.host})
@@ -258,7 +255,7 @@ def test_deploy_that_would_take_a_guard_from_its_domain_changes_nothing(shared_c
     admin, old = shared_cluster.admin, Shop(shared_cluster, tmp_path, files)
     admin.remove_domain(old.host)
     new, changes = dws.Site(admin, f"{old.folder[:-1]}-new"), admin.audit_log()
-    with pytest.raises(dws.Unsafe, match="would lose the passwords"):
+    with pytest.raises(dws.Unsafe, match="would lose their last guard"):
         new.deploy(tree(tmp_path / "open", FILES), domains=[old.host])
     assert admin.audit_log() == changes and not new.releases()
     new.deploy(tree(tmp_path / "guarded", files), domains=[old.host])
@@ -272,7 +269,7 @@ def test_deploy_hands_a_password_on_to_several_domains(shared_cluster, tmp_path)
     hosts = [admin.remove_domain(it).host for it in (old.host, f"www.{old.host}")]
     new = dws.Site(admin, f"/{shared_cluster.bucket()}")
     # After the first domain, a copy of the password would also close that one's pages.
-    with pytest.raises(dws.Unsafe, match="would lose the passwords"):
+    with pytest.raises(dws.Unsafe, match="would lose their last guard"):
         new.deploy(old.directory, domains=[f"other.{old.host}", old.host])
     assert not new.releases()
     new.deploy(old.directory, domains=hosts)
