@@ -5,8 +5,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
-from dws.access.basic_auth import names_above
-from dws.access.exposure import Guards
 from dws.access.visibility import visibility
 from dws.auth.keys import ClientKey
 from dws.deploy.blobs import ReleaseBlobs, check_site
@@ -36,6 +34,7 @@ from dws.protocol.urls import NETLIFY_TOML
 from dws.routing.proxies import proxies_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
+from dws.sdk.stored_guards import GuardReader
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.records import ROOT, AccessKey, Domain
@@ -154,8 +153,10 @@ def check_app_buckets(client: Client, status: ClusterStatus, config: ClusterConf
     roots = {it.prefix for it in status.apps if not is_upstream(it.app)} - {ROOT}
     domains = (it for it in config.in_use(Domain) if it.prefix in roots)
     for domain in islice((it for it in domains if not visibility(config, it.prefix).is_open), _PREFIXES_MAX):
-        files = rules.published_files(config, domain, prefixes, _sample(client, domain.prefix, writers))
-        yield from rules.app_bucket_findings(domain, _unguarded(client, files), writers)
+        names = _sample(client, domain.prefix, writers)
+        rule_files = complete(GuardReader(calls_of(client), config.buckets).files_above(names))
+        files = rules.published_files(config, domain, prefixes, names, rule_files)
+        yield from rules.app_bucket_findings(domain, files, writers)
 
 
 def _sample(client: Client, root: str, writable: Iterable[str]) -> list[str]:
@@ -166,13 +167,6 @@ def _sample(client: Client, root: str, writable: Iterable[str]) -> list[str]:
     listings = (client.listing(it, after=after, limit=_SAMPLE_NAMES, kinds=FILES) for it, after in starts)
     home = [page.record.name for page in client.stat([root + rules.HOME_PAGE]) if page]
     return sorted({*home, *(record.name for listing in listings for record in listing.records)})
-
-
-def _unguarded(client: Client, files: list[str]) -> list[str]:
-    """Leave out the files that a deployed release hides, or that have a password in a rule file."""
-    names = {guard for name in files for guard in names_above(name)}
-    guards = Guards(client.get_many([page.record.name for page in client.stat(names) if page]))
-    return [name for name in files if not (guards.hiding_state(name) or guards.rule_for(name))]
 
 
 def check_releases(

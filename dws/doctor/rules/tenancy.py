@@ -14,8 +14,7 @@ from math import ceil
 from operator import attrgetter
 from typing import Final
 
-from dws.access.password_settings import setting_for
-from dws.access.visibility import Visibility, stored_visibility, visibility
+from dws.access.visibility import stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.logs.entries import Entry, RequestEntry
 from dws.logs.query import LIMIT_MAX, Query
@@ -25,18 +24,15 @@ from dws.protocol.addresses import is_reserved_host
 from dws.protocol.messages import DOWN, FORBIDDEN, ClusterStatus, Record, SpaceUse
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
-from dws.protocol.urls import is_rules_file
 from dws.routing.proxies import (
     all_relayed,
-    as_rule,
     overtakable_rule,
     preceded_rule,
-    proxies_of,
     replaces,
     unreachable,
 )
+from dws.routing.readers import Readers
 from dws.routing.rules import LOGIN, rule_source
-from dws.routing.validation import takes_all
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
@@ -244,28 +240,18 @@ def writable_folders(config: ClusterConfig, now: float) -> dict[str, str]:
 
 
 def published_files(
-    config: ClusterConfig, domain: Domain, app_prefixes: Iterable[str], names: Iterable[str]
-) -> list[str]:
+    config: ClusterConfig, domain: Domain, app_prefixes: Iterable[str], names: Iterable[str],
+    rule_files: Mapping[str, bytes | None] = {},
+) -> list[str]:  # fmt: skip
     """Return the private files among `names` that a domain serves to anyone, apart from static files."""
-    root = domain.prefix
-    excluded = (
-        root + STATIC_FOLDER,
-        *(it for it in app_prefixes if len(it) > len(root)),
-        *(f"{root[:-1]}{it.path}/" for it in proxies_of(config, domain) if _hides_files(domain, it)),
-    )
+    # The app at the root is running, so it hides no files.
+    readers = Readers(config, rule_files, [it for it in app_prefixes if len(it) > len(domain.prefix)])
     return [
         name
         for name in names
-        if visibility(config, name, domain.host) is Visibility.PUBLISHED
-        and not (name.startswith(excluded) or is_rules_file(name) or setting_for(config, name))
+        if not (visibility(config, name).is_open or name.startswith(domain.prefix + STATIC_FOLDER))
+        and any(it.is_open and it.host == domain.host for it in readers.ways(name, is_named=False))
     ]
-
-
-def _hides_files(domain: Domain, proxy: Proxy) -> bool:
-    """Return True if a proxy gets every request below its path, even if a file has that name."""
-    if not proxy.rule_number:
-        return bool(proxy.path)
-    return takes_all(domain.rules[proxy.rule_number - 1], as_rule(proxy))
 
 
 def app_bucket_findings(
