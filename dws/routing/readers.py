@@ -5,7 +5,7 @@ Reviews, listings, doctor and the console all ask `Readers`, for the state befor
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
@@ -279,7 +279,7 @@ def lost_guard(before: Readers, after: Readers, name: str, new_name: str) -> str
     is_only_shadowed = name != new_name and not after.guards(new_name) and after.is_published(new_name)
     if is_only_shadowed or after.is_open(new_name):
         return "" if before.is_open(name) else guards[0]
-    return guards[0] if before.passwords(name) and not after.guards(new_name) else ""
+    return guards[0] if not after.guards(new_name) and before.passwords(name) else ""
 
 
 def lost_backend_guard(before: Readers, after: Readers, name: str) -> str:
@@ -355,7 +355,11 @@ def _shaper(patterns: Iterable[str]) -> Callable[[str], str]:
         word = found[0].lower()
         return found[0] if word in words or any(map(word.__contains__, fragments)) else "\0"
 
-    return lambda name: _WORD.sub(blanked, name)
+    @lru_cache(1_024)
+    def shape(part: str) -> str:
+        return _WORD.sub(blanked, part)
+
+    return lambda name: "".join(map(shape, name.rpartition("/")))
 
 
 def _hides_pages(state: bytes | None) -> bool:

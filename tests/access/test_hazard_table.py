@@ -487,7 +487,7 @@ def test_undo_of_a_file_that_a_release_hides_needs_consent(shared_cluster, tmp_p
     assert shared_cluster.admin.get(f"{scene.prefix}/{path}") == OPEN[path]
 
 
-@pytest.mark.parametrize("front_end", UNDOS)
+@pytest.mark.parametrize("front_end", [undo_command, undo])
 def test_undo_around_a_site_also_removes_a_file_that_its_release_hides(shared_cluster, tmp_path, front_end):
     (scene := Scene(shared_cluster, tmp_path)).deploy(OPEN)
     scene.first_at = shared_cluster.admin.version_listing(scene.prefix, limit=1).now

@@ -64,7 +64,7 @@ def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts, tmp
 
         # Only the agent stops, so the host's web server still takes uploads.
         psutil.Process(second.process.pid).suspend()
-        assert "could not tell b about" in first.command("rm", "-y", "/late").stderr
+        assert "could not tell b about" in first.command("rm", "-y", "/late", check=False).stderr
         client.put({"/docs/replaced": b"new", "/docs/added": b"new"})
         check_that_protections_name_the_absent_host(first, client, tmp_path_factory.mktemp("site"))
         with pytest.raises(NotInForce, match="could not tell b about"):
@@ -85,5 +85,5 @@ def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts, tmp
         pages = [event.page for event in client.history("/docs/replaced")]
         assert [client.get(page.name, version=page.version) for page in pages] == [b"new", b"old"]
         assert client.internal.config().buckets["docs"].public is False
-    assert "could not tell a about" in second.command("rm", "-y", "/docs/added").stderr
+    assert "could not tell a about" in second.command("rm", "-y", "/docs/added", check=False).stderr
     until(lambda: not second.directory.catalog_copy.exists(), "the former copy is deleted")

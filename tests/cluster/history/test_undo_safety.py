@@ -50,11 +50,13 @@ def test_undo_refuses_to_restore_a_page_without_its_password(
     assert client.get(page) == b"1"
 
 
-def test_undo_warns_when_it_removes_a_password(client: dws.Client, site: str) -> None:
+def test_undo_needs_consent_to_remove_the_password_of_a_private_file(client: dws.Client, site: str) -> None:
     client.put({f"{site}/a": b"public"})
     then = time.time()
     client.put({f"{site}/_headers": PASSWORD})
-    result = client.undo(site, then)
+    with pytest.raises(Refused, match="would lose its guard"):
+        client.undo(site, then)
+    result = client.undo(site, then, allow_public=True)
     assert f"the passwords in {site}/_headers end" in result.warnings[0]
     assert not client.undo(site, result.started_at).warnings
 
@@ -90,7 +92,7 @@ def test_undo_refuses_to_restore_a_release_without_its_parents_password(
     dws.Site(client, f"{site}/blog").deploy(write_tree(tmp_path, {"admin/pay": b"1"}))
     then = time.time()
     client.remove([f"{site}/blog/_dws-releases/state", f"{site}/_headers"])
-    with pytest.raises(Refused, match="had a password"):
+    with pytest.raises(Refused, match="_headers, line 2 guarded it"):
         client.undo(f"{site}/blog/", then)
 
 

@@ -161,7 +161,7 @@ def test_move_and_restore_do_not_separate_a_file_from_its_password(host, tmp_pat
     name = f"/{bucket}/team/pay/a.txt"
     host.admin.set_password(f"/{bucket}/team", "ann", "1")
     host.admin.put({name: b"pay"})
-    assert "lose the password" in host.command("mv", f"/{bucket}/team", f"/{bucket}/all", check=False).stderr
+    assert "lose its guard" in host.command("mv", f"/{bucket}/team", f"/{bucket}/all", check=False).stderr
     host.command("backup", tmp_path / "backup")
     with launch(tmp_path / "new") as new:
         new.command("restore", tmp_path / "backup", f"/{bucket}/team/pay")

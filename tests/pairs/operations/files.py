@@ -200,7 +200,7 @@ def undo(step: Step) -> None:
     # What was removed while the bucket was private must not come back in public.
     may_expose |= bucket.has_visitors and to_step < bucket.closed_until
     with step.may_fail(Refused, when=may_expose or not is_in_history):
-        left_alone = step.cluster.admin.undo(bucket.folder + target, then).left
+        left_alone = step.cluster.admin.undo(bucket.folder + target, then, allow_unseen=True).left
         assert not (left_alone and is_in_history), f"the undo left out {left_alone}"
         for path in PATHS:
             if path.startswith(target) and bucket.folder + path not in left_alone:
