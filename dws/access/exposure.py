@@ -1,82 +1,35 @@
-"""Whether changes would make protected content readable, and the order in which they are safe.
+"""The names of the pages that can protect others, and the order in which they are safe to change.
 
 A *guard* is a page that keeps visitors from other pages: a `_headers` or `netlify.toml` file can set
 passwords, an app's marker hides the app's data, and a site's release state hides the site's plain files. A
 bulk change takes many batches and may be interrupted, so it follows the order of `Stage`. That needs only
-names. With the content of the guards, a `Transition` also tells which pages lose their protection.
+names. `dws.routing.readers` judges the content of the guards.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
-from functools import lru_cache
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from dws.access.basic_auth import (
     PASSWORD_FILES,
-    AuthRule,
     Passwords,
-    auth_rule_for,
-    password_files_for,
-    states_above,
 )
 from dws.access.netlify_toml import stored_passwords
-from dws.access.site_rules import Redirect, Rewrite, Rules
-from dws.errors import IntegrityError, Refused
+from dws.access.site_rules import Rules
 from dws.protocol.names import (
     RESERVATIONS_PREFIX,
     Kind,
-    folders_above,
     is_below,
     is_in_releases,
     kind_of,
     reserved_app_prefix,
     site_of,
 )
-from dws.protocol.releases import is_state, read_state
+from dws.protocol.releases import is_state
 from dws.protocol.urls import is_rules_file
 from dws.tenancy.records import Effect, record_kind
 
-#: Each file is compared for every origin that a rule is limited to, so their number needs a bound.
-_ORIGINS_MAX: Final = 8
-
-
-class BlockingChange:
-    """A change of a site's `_redirects` file. All paths are relative to the site."""
-
-    def __init__(self, before: bytes, after: bytes) -> None:
-        self._before, self._after = Rules.parse(before), Rules.parse(after)
-        self._origins = sorted({origin for origin, _ in self._before.denials})[:_ORIGINS_MAX]
-
-    @property
-    def had_blocking_rules(self) -> bool:
-        return bool(self._origins)
-
-    def opens_file(self, path: str, old_path: str) -> bool:
-        """Return True if a file was blocked at `old_path`, and is served at `path` afterwards."""
-        return any(
-            _opens(
-                self._before.target(old_path, "", page_exists=True, origin=origin),
-                self._after.target(path, "", page_exists=True, origin=origin),
-            )
-            for origin in self._origins
-        )
-
-    def opened_app_paths(self, prefixes: Iterable[str]) -> Iterator[str]:
-        """Yield the paths that were blocked, and reach an app afterwards. A prefix ends with a slash."""
-        for prefix in prefixes:
-            for origin, sample in self._before.denials:
-                path = sample if f"{sample}/".startswith(prefix) else prefix
-                request = path, "", prefix[:-1], origin
-                if _opens(self._before.app_target(*request), self._after.app_target(*request)):
-                    yield path
-
-
-def _opens(before: Redirect | Rewrite | None, after: Redirect | Rewrite | None) -> bool:
-    return before is not None and 400 <= before.status < 500 and (after is None or after.status == 200)
-
-
 _Page = TypeVar("_Page")
-_blocking: Final = lru_cache(8)(BlockingChange)
 
 
 class Stage(IntEnum):
@@ -196,106 +149,3 @@ def storing_stages(
 def removal_order(names: Iterable[str]) -> list[str]:
     """Return the names sorted by the stage of their removal, and otherwise in the given order."""
     return sorted(names, key=lambda name: stage_of(name, is_removal=True))
-
-
-class Guards:
-    """The protection that some password files, release states and `_redirects` files give.
-
-    Args:
-        contents: The content of each guard by name. None stands for one that cannot be read, and so blocks
-            all its pages, as it does at a gateway.
-    """
-
-    def __init__(self, contents: Mapping[str, bytes | None]) -> None:
-        self._passwords = {
-            name: Passwords.closed("unreadable") if data is None else passwords_in(name, data)
-            for name, data in contents.items()
-            if is_password_file(name)
-        }
-        self._hiding = {name for name, data in contents.items() if is_state(name) and _hides_pages(data)}
-        self.redirects = {name: data for name, data in contents.items() if data and is_redirects_file(name)}
-
-    def rule_for(self, name: str) -> AuthRule | None:
-        """Return the password of a page. For a release state, return one that its site gets from above."""
-        if not is_state(name):
-            return auth_rule_for(name, self._passwords) if self._passwords and is_served(name) else None
-        site = f"{site_of(name)}/"
-        files = (it for it in password_files_for(site) if it in self._passwords and may_protect(it, name))
-        outer = {file: self._passwords[file] for file in files}
-        within = (
-            rule
-            for file, passwords in outer.items()
-            for folder, rule in passwords.folders.items()
-            if is_below(guarded_prefix(file) + folder[1:], site)
-        )
-        return auth_rule_for(site, outer) or next(within, None)
-
-    def password_file(self, name: str) -> str:
-        """Return the nearest file that has passwords and can apply to a page, or ""."""
-        files = (it for it in password_files_for(name) if it in self._passwords and may_protect(it, name))
-        return next((it for it in files if self._passwords[it].folders), "")
-
-    @property
-    def password_rules(self) -> dict[str, dict[str, AuthRule]]:
-        """The passwords of each file that has any, by the start of their paths."""
-        return {name: it.folders for name, it in self._passwords.items() if it.folders}
-
-    def blocking_file(self, name: str) -> str:
-        """Return the nearest `_redirects` file with a rule that blocks a page, or ""."""
-        for folder in folders_above(name) if self.redirects and is_served(name) else ():
-            file, path = f"{folder}_redirects", name.removeprefix(folder[:-1])
-            if file in self.redirects and _blocking(self.redirects[file], b"").opens_file(path, path):
-                return file
-        return ""
-
-    def hiding_state(self, name: str) -> str:
-        """Return the state of the site whose active release hides a plain file, or ""."""
-        states = states_above(name) if self._hiding and is_served(name) else ()
-        return next(filter(self._hiding.__contains__, states), "")
-
-
-def _hides_pages(state: bytes | None) -> bool:
-    try:
-        return state is None or read_state(state).hides_pages
-    except (IntegrityError, Refused):
-        return True
-
-
-class Transition(NamedTuple):
-    """What happens to content that was stored under the guards `before`, if it is served under `after`."""
-
-    before: Guards
-    after: Guards
-
-    def lost_rule(self, name: str, new_name: str) -> str:
-        """Return the `_redirects` file that blocked a page, if no rule blocks its new name, or ""."""
-        if not (file := self.before.blocking_file(name)):
-            return ""
-        site = file.rpartition("/")[0]
-        if not new_name.startswith(f"{site}/"):
-            return "" if self.after.blocking_file(new_name) else file
-        rules = _blocking(self.before.redirects[file], self.after.redirects.get(file, b""))
-        return file if rules.opens_file(new_name.removeprefix(site), name.removeprefix(site)) else ""
-
-    def changed_passwords(self) -> list[str]:
-        """Return the files in which a password is removed or replaced."""
-        before, after = self.before.password_rules, self.after.password_rules
-        return sorted(it for it in before if not before[it].items() <= after.get(it, {}).items())
-
-    def exposes(self, name: str) -> bool:
-        """Return True if a protected page loses its protection without getting a password instead."""
-        # A release is no substitute for a password, because a rollback ends it.
-        return self.after.rule_for(name) is None and self.widens(name)
-
-    def widens(self, name: str, new_name: str = "") -> bool:
-        """Return True if anyone gains access to a page, even if that still takes a password.
-
-        `new_name` is the name that the page has afterwards, if it is moved.
-        """
-        new_name = new_name or name
-        if self.before.hiding_state(name) and not self.after.hiding_state(new_name):
-            return True
-        if (old := self.before.rule_for(name)) is None:
-            return False
-        new = self.after.rule_for(new_name)
-        return new is None or (not new.error and bool(old.error or new.digests - old.digests))

@@ -151,7 +151,7 @@ class Review:
         changed = {*self._new.versions, *self._new.uploaded}
         before, after = await self.readers(changed)
         guards = {*before.password_rules, *(f"{site}/_redirects" for site, _, _ in before.denials)}
-        guards.update(it for it in changed if is_state(it) and it not in after.files)
+        guards.update(it for it in changed if is_state(it) and not after.hiding_state(protected_folder(it)))
         guards.update(after.password_rules if self._is_strict else ())
         edited = (it for it in guards & changed if before.files.get(it, b"") != after.files.get(it, b""))
         folders = set(map(protected_folder, edited))

@@ -5,7 +5,7 @@ from itertools import groupby
 from typing import Protocol
 
 from dws.access.basic_auth import names_above
-from dws.access.exposure import Guards, is_headers_file
+from dws.access.exposure import is_headers_file
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.primitives.grouping import grouped
@@ -58,15 +58,6 @@ class GuardReader:
     async def files_above(self, names: Iterable[str]) -> dict[str, bytes | None]:
         """Return the current rule files and release states above some pages, as `Readers` takes them."""
         return await self.contents(await self.current_above(names))
-
-    async def read(
-        self, versions: Mapping[str, int], closed: Iterable[str] = (), new: Mapping[str, bytes] | None = None
-    ) -> Guards:
-        """Return the protection that these versions give.
-
-        The `closed` guards count as unreadable, and those in `new` have that content instead.
-        """
-        return Guards(await self.contents(versions, new) | dict.fromkeys(filter(self._applies, closed)))
 
     async def contents(
         self, versions: Mapping[str, int], new: Mapping[str, bytes] | None = None

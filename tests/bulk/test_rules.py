@@ -11,7 +11,7 @@ from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.routing.readers import Readers
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Bucket, Domain
+from dws.tenancy.records import Bucket, Domain, Rule
 
 
 @pytest.mark.parametrize(
@@ -79,6 +79,13 @@ def test_password_may_be_older_than_the_audit_log_unless_its_entry_calls_it_the_
     changes = [("password set", detail), ("password rm", "all users")]
     later = [AuditEntry(50.0, "", action, "/s/", text) for action, text in changes]
     assert bool(rewound(public_bucket(), [], later).passwords) == was_protected
+
+
+def test_file_was_not_open_under_a_guard_of_a_domain_that_is_removed_now():
+    removed = Domain("s.test", "/s/", removed_at=50.0, rules=(Rule(path="/staff", block=True),))
+    config, trail = ClusterConfig().with_records(removed), AuditTrail("s", {})
+    trail.add_access_change(AuditEntry(50.0, "", "domain rm", "s.test", "/s/"))
+    assert [trail.was_open(config, it, 40.0) for it in ("/s/staff/pay", "/s/news")] == [False, True]
 
 
 def test_undo_names_the_change_of_a_domains_second_proxy():

@@ -9,10 +9,10 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from dws.access.password_settings import setting_for
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import is_public
 from dws.protocol.names import folders_above
+from dws.routing.readers import Readers
 from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
 from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.history import folder_of
@@ -44,7 +44,7 @@ class AuditTrail:
         self.has_opened = False
         """True if a domain, a visibility or the end of a password may have published pages since then."""
         self._access_changes: list[AuditEntry] = []
-        self._configs: dict[int, ClusterConfig] = {}
+        self._readers: dict[int, Readers] = {}
 
     def add(self, entry: AuditEntry) -> None:
         self.has_opened |= _opens(entry) and self._affects_access(entry)
@@ -55,20 +55,22 @@ class AuditTrail:
             self._newest.append(f"an undo does not reverse this change of {time_text(entry.at)}: {text}")
 
     def add_access_change(self, entry: AuditEntry) -> None:
-        """Add an entry of any time, in order. `config_at` needs all of them, if `has_opened` is True."""
+        """Add an entry of any time, in order. `readers_at` needs all of them, if `has_opened` is True."""
         if self._affects_access(entry):
             self._access_changes.append(entry)
 
-    def config_at(self, config: ClusterConfig, at: float) -> ClusterConfig:
-        """Return today's configuration with the domains, visibilities and passwords of a Unix time."""
+    def readers_at(self, config: ClusterConfig, at: float) -> Readers:
+        """Return who could read pages with the domains, visibilities and passwords of a Unix time."""
         index = bisect(self._access_changes, at, key=lambda entry: entry.at)
-        if index not in self._configs:
-            self._configs[index] = rewound(config, self._access_changes[:index], self._access_changes[index:])
-        return self._configs[index]
+        if index not in self._readers:
+            self._readers[index] = Readers(
+                rewound(config, self._access_changes[:index], self._access_changes[index:])
+            )
+        return self._readers[index]
 
     def was_open(self, config: ClusterConfig, name: str, at: float) -> bool:
-        then = self.config_at(config, at)
-        return is_public(then, name) and not setting_for(then, name)
+        then = self.readers_at(config, at)
+        return is_public(then.config, name) and not then.guards(name)
 
     def _affects_access(self, entry: AuditEntry) -> bool:
         return bool(prefix := affected_prefix(entry)) and (prefix == ROOT or self._contains(prefix))
@@ -137,13 +139,16 @@ def rewound(
         dict(config.passwords),
     )
     last = {(it.action.split()[0], it.target): it for it in earlier}
+    records = {it.host: it for it in config.pages_of(Domain).values()}
     for entry in reversed(later):
         target, before = entry.target, last.get((entry.action.split()[0], entry.target))
         match entry.action:
             case "domain add" | "domain set":
                 then.domains.pop(target, None)
             case "domain rm":
-                then.domains[target] = Domain(target, affected_prefix(entry))
+                # The record of a removed domain remembers its guarded paths.
+                rules = records[target].rules if target in records else ()
+                then.domains[target] = Domain(target, affected_prefix(entry), rules=rules)
             case "password rm":
                 then.passwords.setdefault((target, False), PasswordSetting(target))
             case "password set":

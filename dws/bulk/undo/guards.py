@@ -5,8 +5,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
 
-from dws.access.exposure import can_protect, guarded_prefix, is_served, may_protect, protected_folder
-from dws.access.visibility import Visibility, published_at, visibility
+from dws.access.exposure import can_protect, guarded_prefix, is_served, protected_folder
 from dws.bulk.claim import BulkCalls
 from dws.bulk.review import NewGuards, Past, Review, exposure_hazards
 from dws.bulk.undo.audit import AuditTrail
@@ -30,7 +29,7 @@ from dws.protocol.releases import (
     state_name,
 )
 from dws.protocol.urls import is_rules_file
-from dws.routing.readers import Readers, lost_guard
+from dws.routing.readers import Exposure, Readers, lost_guard
 from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.name_order import unusual_first
@@ -89,7 +88,7 @@ class UndoGuards:
         config = self._review.config
         if not (earlier or closed or trail.has_opened):
             return
-        past = Past(trail.config_at(config, self._at), earlier, closed)
+        past = Past(trail.readers_at(config, self._at).config, earlier, closed)
         async for found in self._review.pages(
             ((it.name, it.name) for it in self._changes if it.version), past
         ):
@@ -126,11 +125,18 @@ class UndoGuards:
             async for reply in versions_of(self._client, request):
                 await self._check_pages([*(it.name for it in reply.versions), *(reply.forgotten or ())])
 
-    async def check_ended_rules(self) -> None:
-        """Raise Unsafe if the undo ends a password or a blocking rule of pages that stay."""
-        # `check_restored` judges the pages that get their earlier content back.
-        exposures = self._review.all((), lambda name: name in self._planned)
-        ended = (it async for it in exposures if not is_state(it.source))
+    async def check_ended_guards(self, trail: AuditTrail) -> None:
+        """Raise Unsafe if pages that stay lose a guard, or if ending a release publishes private pages."""
+
+        def is_harmful(found: Exposure) -> bool:
+            if is_state(found.source):
+                return not trail.was_open(self._review.config, found.name, self._at)
+            # `check_restored` judges the pages that get their earlier content back.
+            return found.name not in self._planned
+
+        restored = ((it.name, it.name) for it in self._changes if it.version and not it.is_relisted)
+        exposures = self._review.all(restored, lambda name: name in self._planned)
+        ended = (it async for it in exposures if is_harmful(it))
         if (hazards := await exposure_hazards(ended)) and not await self._is_resumed():
             raise Unsafe(hazards)
 
@@ -140,20 +146,12 @@ class UndoGuards:
         own = (it for it in changes if it.kind == "undo" and self._folder in it.folders)
         return any(word.startswith(f"@{int(self._at)}") for it in own for word in it.arguments)
 
-    async def check_new_domains(self) -> None:
-        """Raise Refused if the undo ends a release, and a newer domain would then serve private files."""
-        if not (states := {it: version for it, version in self._changed.items() if is_state(it)}):
-            return
-        _, after = await self._review.readers(())
-        for state in (it for it in states if not after.hiding_state(guarded_prefix(it))):
-            await check_unpublished(self._client, guarded_prefix(state), self._planned, self._at)
-
     async def check_live_passwords(self) -> None:
         """Raise Refused if the undo would publish a file that the active release protects."""
         for name in filter(is_state, self._changed):
             site, version = site_of(name), self._planned[name]
             earlier = read_state(await self._client.get(name, version=version)) if version else None
-            if paths := await opened_paths(self._client, site, earlier, self._planned):
+            if paths := await _opened_paths(self._client, site, earlier, self._planned):
                 text = (
                     f"{site}{paths[0]} would lose the password or the refusal that the live release gives it"
                 )
@@ -183,43 +181,13 @@ class UndoGuards:
         return await versions_of(self._client, Versions(name, view, 1, at=self._at, exact=True)).next()
 
 
-async def check_unpublished(
-    client: ClientCalls, site: str, planned: Mapping[str, int], domains_since: float
-) -> None:
-    """Raise Refused if a domain would serve a private file of the folder `site`, once no release hides it.
-
-    Args:
-        planned: The versions that pages get in the same change. 0 stands for a removal.
-        domains_since: Only domains that were added after this Unix time count.
-    """
-    config = (await client.internal.config()).with_private(())
-    hosts = [it for it in published_at(config, site) if config.domains[it].created_at >= domains_since]
-    if not hosts:
-        return
-
-    def check(name: str, version: int) -> None:
-        if not version or not may_protect(state_name(site[:-1]), name):
-            return
-        for host in hosts:
-            if visibility(config, name, host) is Visibility.PUBLISHED:
-                text = f"without the releases of {site}, {host} would serve the private file {name}"
-                raise Unsafe([exposure(text, f"run `dws domain rm {host}` first")])
-
-    for name, version in planned.items():
-        check(name, version)
-    async for record in pages_of(client, site, FILES).records():
-        check(record.name, planned.get(record.name, record.version))
-
-
-async def opened_paths(
-    client: ClientCalls, site: str, earlier: SiteState | None, planned: Mapping[str, int],
-    read_earlier: ReadBlob | None = None,
-) -> list[str]:  # fmt: skip
+async def _opened_paths(
+    client: ClientCalls, site: str, earlier: SiteState | None, planned: Mapping[str, int]
+) -> list[str]:
     """Return the paths that would lose a guard of the active release if `earlier` were restored.
 
     Args:
-        planned: As in `check_unpublished`.
-        read_earlier: Reads the files of the earlier release, if they are not in the cluster.
+        planned: The versions that pages get in the same change. 0 stands for a removal.
     """
     read = _blob_reader(client, site, planned)
     manifest = earlier.current.manifest if earlier and earlier.current else b""
@@ -243,7 +211,7 @@ async def opened_paths(
     outer = {name: it for name, it in (await stored([f"{site}/"])).items() if not name.startswith(f"{site}/")}
     names: Iterable[str]
     if manifest:
-        names, own = await _release_files(site, manifest, read_earlier or read)
+        names, own = await _release_files(site, manifest, read)
         after = Readers(config, outer | own, released=[site])
     else:
         names = plain = SpilledList(list[str])

@@ -146,9 +146,8 @@ class UndoSurvey:
         if changes and not allow_public:
             await guards.check_restored(left, trail, self._ended_at)
             await guards.check_staying(left, skipped)
-            await guards.check_new_domains()
             await guards.check_live_passwords()
-            await guards.check_ended_rules()
+            await guards.check_ended_guards(trail)
         self.readers = await guards.readers(it.name for it in changes)
         self.protects = await guards.protects()
         if self.readers and (files := _changed_passwords(*self.readers)):
