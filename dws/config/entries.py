@@ -103,6 +103,8 @@ def _bucket_details(old: Bucket | None, new: Bucket) -> list[str]:
         parts.append("site" if new.is_site else "not a site")
     if text := _history_change(old, new).text:
         parts.append(text)
+    if (block := new.access_block) != old.access_block:
+        parts.append("no access block" if block is None else " ".join(["access block", *block]))
     if new.cors != old.cors:
         parts.append(f"CORS rules: {len(new.cors)}")
     if new.tags != old.tags:

@@ -33,7 +33,8 @@ Place = tuple[str | int, ...]
 _MANAGED: Final = {
     "AccessKey": "name sealed_for withheld is_unrestricted imported_from made_by made_by_id",
     "BackupSchedule": "at with_versions without_versions",
-    "Bucket": "name history_since policy creator lineage closed_at object_lock lock_limits",
+    "Bucket": "name history_since policy creator lineage closed_at object_lock lock_limits access_block"
+    " has_suspended_acl",
     "Domain": "host is_for_proxies rule_parts",
     "Proxy": "host path upstreams request_headers response_headers sealed_headers has_error_page"
     " base_path precedes_rules rule_number label tag error_digest",

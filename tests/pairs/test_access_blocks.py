@@ -30,3 +30,13 @@ def test_restored_bucket_keeps_its_block(tmp_path):
             cluster.admin.set_bucket(name, public=True)
         with pytest.raises(Refused, match="public access block"):
             cluster.admin.add_domain("blocked.test", to=f"/{name}/", allow_public=True)
+
+
+def test_block_is_audited_and_outlasts_a_file(shared_cluster, tmp_path):
+    admin, name, file = shared_cluster.admin, blocked_bucket(shared_cluster), tmp_path / "site.toml"
+    assert "access block BlockPublicAcls" in [it for it in admin.audit_log() if it.target == name][-1].detail
+    file.write_text(f'name = "{name}"\n[buckets.{name}]\nquota = "1GiB"\n')
+    shared_cluster.command("apply", file)
+    assert admin.bucket(name).settings.access_block == BLOCK_SETTINGS
+    file.write_text(f"{file.read_text()}public = true\n")
+    assert "public access block" in shared_cluster.command("apply", file, check=False).stderr
