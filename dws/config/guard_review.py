@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from dws.access.basic_auth import url_paths_of
+from dws.access.basic_auth import states_above, url_paths_of
 from dws.access.path_patterns import Pattern, matches_wildcards
 from dws.access.visibility import is_listable
 from dws.config.change import REMOVE, Change
@@ -65,6 +65,7 @@ class GuardReview:
         self._roots |= {_root_of(it.new) for it in self._changes if not it.host}
         self._apps: list[str] = []
         self._files: dict[str, bytes | None] = {}
+        self._deployed: set[str] = set()
         self._pairs: list[list[Pair]] = []
 
     async def findings(self, deployed: str = "", release: RuleFiles | None = None) -> Findings:
@@ -84,6 +85,8 @@ class GuardReview:
             if listed and None not in files.values():
                 names[folder] = listed
             self._files |= files
+            if (folder == deployed and release) or any(await self._client.stat(states_above(folder))):
+                self._deployed.add(folder)
         return await offload(self._compare, names) if folders else found
 
     def _returning_domains(self) -> Iterator[Domain]:
@@ -139,9 +142,11 @@ class GuardReview:
         before, guarded, after = surveys = [Survey(*it, self._apps) for it in states]
 
         def is_real(place: Place, find: Callable[[Iterable[Place]], object]) -> bool:
-            if (listed := names.get(self._folder_of(place))) is None:
+            listed = next(filter(None, map(names.get, folders_above(self._folder_of(place)))), None)
+            if listed is None:
                 return True
-            paths = (it[len(after.readers.table(place.host).root) :] for it in listed)
+            root = after.readers.table(place.host).root
+            paths = (it[len(root) :] for it in listed if it.startswith(f"{root}/"))
             return any(find([Place(place.host, it)]) for it in paths if _covers(place, it))
 
         def closed_at(places: Iterable[Place]) -> dict[Place, str]:
@@ -157,7 +162,10 @@ class GuardReview:
         closed = {it: reason for it, reason in closed.items() if is_real(it, closed_at)}
         patterns = guarded.guarded_patterns(self._roots)
         lost = lost_at({it for pattern in patterns for each in surveys[1:] for it in each.places(pattern)})
-        lost = {it: is_file for it, is_file in lost.items() if not is_file or is_real(it, lost_at)}
+        # Outside of a deployed site, the next upload may arrive at any path.
+        deployed = (it for it in lost if lost[it] and self._folder_of(it) in self._deployed)
+        for place in [it for it in deployed if not is_real(it, lost_at)]:
+            del lost[place]
 
         known, doors, moved = (
             dict(open_doors(*states, pairs))

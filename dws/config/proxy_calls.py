@@ -27,8 +27,8 @@ from dws.routing.proxies import (
     with_rule_headers,
     without_proxy,
 )
-from dws.routing.rules import rule_source
-from dws.routing.validation import MAINTENANCE_STATUS, checked_domain, takes_all
+from dws.routing.rules import MAINTENANCE_STATUS, rule_source
+from dws.routing.validation import checked_domain, takes_all
 from dws.sdk.site_calls import SiteCalls
 from dws.tenancy import proxies
 from dws.tenancy.config import ClusterConfig

@@ -11,8 +11,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.protocol.addresses import url_path
-from dws.routing.rules import address_of, login_of, proxy_of
-from dws.routing.validation import MAINTENANCE_STATUS, PROXY_KEYS, takes_all
+from dws.routing.rules import MAINTENANCE_STATUS, address_of, login_of, proxy_of
+from dws.routing.validation import PROXY_KEYS, takes_all
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.proxies import hosts_of, upstream_texts
 from dws.tenancy.records import Domain, Proxy, Rule, page_of
@@ -159,10 +159,10 @@ def with_proxy(rule: Rule, proxy: Proxy) -> Rule:
 
 
 def without_proxy(rule: Rule) -> Rule | None:
-    """Return a rule without its proxy and that proxy's headers, or None if it has no guard that remains."""
+    """Return a rule without its proxy and that proxy's headers, or None if it has no guard or mark left."""
     if not rule.proxy:
         return rule
-    if not (rule.has_guard or rule.no_password):
+    if not (rule.has_guard or rule.no_password or rule.public):
         return None
     defaults = {it: getattr(Rule(), it) for it in _OF_PROXY}
     return replace(rule, **defaults, on=rule.on if rule.forward_auth else ())

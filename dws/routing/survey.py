@@ -125,7 +125,9 @@ def closures(before: Readers, after: Readers, places: Iterable[Place]) -> dict[P
 
 def _withheld(readers: Readers, place: Place) -> str:
     way = readers.way(place.host, place.sample, has_file=True, is_named=False)
-    return "" if way.is_private or way.withheld == HIDDEN_FILE else way.withheld
+    # A site's rule file is meant for the gateway's own address too, so closing that is no surprise.
+    is_by_file = way.withheld.startswith("/") and not place.host
+    return "" if way.is_private or is_by_file or way.withheld == HIDDEN_FILE else way.withheld
 
 
 def losses(before: Readers, after: Readers, places: Iterable[Place]) -> dict[Place, Way]:
@@ -155,7 +157,7 @@ def _was_guarded(before: Readers, after: Readers, way: Way, method: str) -> bool
     is_backend, table = type(way.action) is Forward, after.table(way.host)
     old = before.table(way.host).domain
     if (old and old.host) == (table.domain and table.domain.host):
-        earlier = before.way(way.host, way.path, method, has_file=not is_backend)
+        earlier = before.way(way.host, way.path, method, has_file=True)
         # The guard of a proxy that is gone was not meant for the files that the proxy has hidden.
         if earlier.guards and (is_backend or earlier.is_of_file):
             return True

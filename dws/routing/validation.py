@@ -15,7 +15,7 @@ from dws.access.visitors import Networks, parse_rate
 from dws.errors import BadRequest, Refused
 from dws.primitives.units import parse_duration, parse_size
 from dws.routing.near_misses import near_misses
-from dws.routing.rules import parse_login, proxy_of
+from dws.routing.rules import MAINTENANCE_STATUS, parse_login, proxy_of
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import checked_hashes, overlap
 from dws.tenancy.proxies import (
@@ -31,8 +31,6 @@ from dws.tenancy.records.domains import ALIASES_MAX, CONSOLE_DOMAIN, OFF, split_
 from dws.tenancy.validation import check_hsts, checked_host, checked_source
 
 RULES_MAX: Final = 1_000
-#: A maintenance page hides the other rules and the files only for a while.
-MAINTENANCE_STATUS: Final = 503
 #: The name of a rule's proxy contains the path, and must fit into a gateway's report.
 _PATH_MAX_BYTES: Final = 700
 _METHODS: Final = (

@@ -27,7 +27,8 @@ from dws.protocol.releases import File, blob_name
 from dws.routing import actions
 from dws.routing.proxies import as_rule
 from dws.routing.readers import Readers
-from dws.routing.validation import MAINTENANCE_STATUS, takes_all
+from dws.routing.rules import MAINTENANCE_STATUS
+from dws.routing.validation import takes_all
 from dws.sdk.calls import ClientCalls, upload_batches
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.name_order import unusual_first

@@ -9,6 +9,7 @@ from dws.config import guard_review
 from dws.config.change import Change, removed
 from dws.config.guard_review import GuardReview
 from dws.config.marks import marked_records
+from dws.protocol.releases import state_name
 from dws.routing.validation import checked_domain
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy, ProxyUpstream, Rule, SitePassword
@@ -62,6 +63,10 @@ def stored_files(monkeypatch):
     return files
 
 
+async def stat(names):
+    return [it == state_name("/shop") for it in names]
+
+
 async def no_apps(_):
     return []
 
@@ -75,7 +80,7 @@ def review(stored, wanted):
     before = config_of(PRIVATE, *stored)
     after = before.with_records(*wanted)
     client = SimpleNamespace(
-        internal=SimpleNamespace(runner=SimpleNamespace(offload=offload), app_paths=no_apps)
+        stat=stat, internal=SimpleNamespace(runner=SimpleNamespace(offload=offload), app_paths=no_apps)
     )
     changes = [Change.to(before, it) for it in wanted]
     return complete(GuardReview(client, before, after, changes).findings()), after
@@ -237,3 +242,10 @@ def test_inner_domain_is_not_closed_by_the_rule_file_of_the_outer_one(stored_fil
     stored_files.update({"/shop/_redirects": b"/blog/* /404.html 404!", "/shop/blog/index.html": b""})
     [hazard] = review([SHOP], [other(prefix="/shop/blog/")])[0].hazards
     assert CLOSES in hazard.text and hazard.names == ["b.test/*"]
+
+
+def test_empty_path_among_stored_files_keeps_its_guard(stored_files):
+    stored_files["/files/index.html"] = b""
+    private = Bucket("files", public=False)
+    [hazard] = review([private, shop(OFFICE, prefix="/files/")], [shop(prefix="/files/")])[0].hazards
+    assert LOSES in hazard.text

@@ -420,6 +420,7 @@ def _view(bucket: Bucket) -> dict[str, object]:
         "public_prefixes": list(bucket.public_prefixes),
         "public_patterns": list(bucket.public_patterns),
         "listable_prefixes": list(bucket.listable_prefixes),
+        "public_despite_guards": list(bucket.public_despite_guards),
         "access_block": None if bucket.access_block is None else list(bucket.access_block),
         "tags": dict(bucket.tags),
         "versioning": bucket.versioning or None,

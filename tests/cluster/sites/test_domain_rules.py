@@ -102,9 +102,7 @@ def test_long_rules_and_aliases_outlast_the_commands_that_change_a_domain(site):
     assert (shown["aliases"], shown["rules"][-1]) == ([alias], {"path": "/open.txt", "block": True})
     with pytest.raises(dws.Refused, match="is an alias of"):
         admin.add_domain(alias, to=other)
-    with pytest.raises(dws.Unsafe, match="would lift"):
-        admin.remove_domain(site.host)
-    admin.remove_domain(site.host, allow_public=True)
+    admin.remove_domain(site.host)
     assert all("removed_at" in it.extra["config"] for it in admin.list(RULE_PARTS + site.host))
 
 

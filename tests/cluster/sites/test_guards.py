@@ -216,8 +216,6 @@ def test_visitor_can_neither_supply_nor_remove_a_copied_header(shop, backend):
     assert (status, body) == (303, b"<a>Found</a>")
     assert headers["location"] == "https://auth.test/?rd=" + quote(f"http://{HOST}{backend}/in/x", "")
     assert shop.visit(f"{backend}/in/../out", SESSION).status == 400
-    with pytest.raises(dws.Unsafe, match="weaken"):
-        shop.cluster.admin.set_domain(HOST, rules=[Rule(forward_auth=url, copy_headers=copied[:1])])
 
 
 def test_proxy_passes_on_only_the_forwarded_headers_that_dws_has_set(shop):

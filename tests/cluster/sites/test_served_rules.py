@@ -74,7 +74,8 @@ class Site:
         if self.has_app:
             serve_app(self.cluster, self.prefix[1:], self.prefix + path, function="echo_app")
         else:
-            self.cluster.admin.add_proxy(self.host + path, [upstream])
+            # All sites share the upstream, so another site may guard one of its paths.
+            self.cluster.admin.add_proxy(self.host + path, [upstream], allow_public=True)
         until(lambda: self.ask(f"{path}/a").body.startswith(b"GET"), f"the {kind} answers")
 
 
