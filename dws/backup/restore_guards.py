@@ -4,7 +4,6 @@ A guard may be damaged or expired in the backup, lie outside the restored prefix
 `Readers` says who can read a page in the backup, and who can in the cluster.
 """
 
-import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
@@ -13,12 +12,12 @@ from typing import Final
 from dws.access.exposure import is_password_file, is_redirects_file, protected_folder
 from dws.access.password_lines import PasswordFiles, changed_passwords
 from dws.access.password_settings import setting_for
-from dws.access.visibility import Visibility, is_public, opened_examples, stored_visibility, visibility
+from dws.access.visibility import Visibility, is_public, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.review import review_activation
-from dws.deploy.versions import SiteVersions, guarded_paths, near
+from dws.deploy.versions import SiteVersions
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import (
     RESERVATIONS_PREFIX,
@@ -28,14 +27,13 @@ from dws.protocol.names import (
     is_in_releases,
     site_of,
 )
-from dws.protocol.releases import File, SiteState, is_state, read_manifest, read_part, read_state
+from dws.protocol.releases import SiteState, is_state, read_manifest, read_part
 from dws.protocol.urls import is_rules_file
-from dws.routing.readers import Readers, lost_guard
+from dws.routing.readers import Readers, exposure_of
 from dws.routing.withholding import is_marked
 from dws.sdk.all_calls import AllCalls
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import folder_of
-from dws.tenancy.records import ROOT
 
 #: A `_redirects` file that is damaged in the backup may have blocked any page.
 _BLOCKS_ALL: Final = b"/* /404.html 404!"
@@ -65,8 +63,9 @@ class GuardCheck:
                 self._read_live(name)
             self._saved[name] = content
         self._before, self._planned, self.serving = _readers(saved, self._saved), planned, serving
-        self._was_guarded = near([*guarded_paths(saved, self._saved), *_apps(self._saved)])
-        self._site_objection = cache(lambda site: _site_objection(saved, planned, site))
+        # The files of releases precede all rule files, so only the settings count for them.
+        settings = _readers(saved, {}), _readers(planned, {})
+        self._site_objection = cache(lambda site: _site_objection(*settings, site))
         self.begin_stage()
 
     def _read_saved(self, entry: BackupEntry) -> bytes | None:
@@ -93,20 +92,19 @@ class GuardCheck:
 
     def lacks_guard(self, name: str) -> bool:
         """Return True if a page would be exposed under the guards that the cluster has in this stage."""
-        return not self._job.allow_public and bool(self._exposure(self._after, name))
+        return not self._job.allow_public and bool(_exposure(self._before, self._after, name))
 
     def needs_domain(self, name: str) -> bool:
         """Return True if a page keeps its guard only with a domain that the cluster lacks so far."""
-        return bool(self._exposure_now(name)) and not self._exposure(self._after, name)
+        return bool(self._exposure_now(name)) and not _exposure(self._before, self._after, name)
 
     def withholds(self, name: str) -> bool:
         """Return True, with one warning per cause, if a page would lose the protection that it had."""
         saved, reason = self._before.config, ""
-        # A password file is never served, and may protect other pages.
         if is_password_file(name):
-            if _revives(
-                self._planned, {name: self._live.get(name) or b""}, {name: self._saved.get(name) or b""}
-            ):
+            # Such a file is never served, and may protect other pages.
+            files = ({name: it.get(name) or b""} for it in (self._live, self._saved))
+            if _revives(self._planned, *files):
                 reason = (
                     f"{name} is not restored, because it has a password that was replaced since the backup;"
                     " upload the file that you want with `dws put`"
@@ -115,14 +113,11 @@ class GuardCheck:
             return False
         elif name.startswith(S3_BUCKETS):
             reason = _opened_bucket(saved, self._planned, f"/{name.removeprefix(S3_BUCKETS)}/")
+        elif is_in_releases(name) and not is_state(name):
+            reason = self._site_objection(site_of(name))
         elif not name.startswith(RESERVED_PREFIX):
-            is_released = is_in_releases(name)
-            reason = (
-                self._site_objection(f"{site_of(name)}/")
-                if is_released
-                else _objection(saved, self._after, name)
-            )
-            reason = reason or self._exposure(self._after, name) or self._exposure_now(name)
+            reason = "" if is_state(name) else _objection(saved, self._after, name)
+            reason = reason or _exposure(self._before, self._after, name) or self._exposure_now(name)
         if reason:
             self._job.warn_once(reason)
         return bool(reason)
@@ -132,7 +127,7 @@ class GuardCheck:
         old, new = (it.current.manifest if it.current else b"" for it in (live, restored))
 
         async def refusal(client: AllCalls) -> str:
-            versions = SiteVersions(client, site, ReleaseBlobs(client, site, self._read_release(new)[1]))
+            versions = SiteVersions(client, site, ReleaseBlobs(client, site, self._release_rules(new)))
             review = await review_activation(versions, live.current, new)
             if review.incomplete:
                 return ""  # Going back is how a damaged site is repaired.
@@ -154,44 +149,23 @@ class GuardCheck:
             return ""
         now = _readers(self._planned, self._live)
         after = _readers(self._planned, self._live | {guard: self._saved[guard]})
-        folder = protected_folder(guard)
-        is_near = near(guarded_paths(self._planned, self._live) if is_rules_file(guard) else [folder])
-        records = (it for it in self._job.client.list(folder) if is_near(it.name))
-        exposed = {it.name: it.digest.hex() for it in records if _loss(now, after, it.name)}
+        records = self._job.client.list(protected_folder(guard))
+        exposed = {it.name: it.digest.hex() for it in records if _exposure(now, after, it.name)}
         for entry in self._job.archive.entries(self._job.backup) if exposed else ():
             is_planned = self._job.dry_run and self._job.is_wanted(entry.name)
             is_saved = entry.name in exposed and (is_planned or exposed[entry.name] == entry.digest)
-            if is_saved and not self._exposure(after, entry.name):
+            if is_saved and not _exposure(self._before, after, entry.name):
                 del exposed[entry.name]
         return min(exposed, default="")
 
     def _exposure_now(self, name: str) -> str:
         lacks_domains = len(self.serving.domains) < len(self._planned.domains)
-        return self._exposure(self._now, name) if lacks_domains and not self._job.allow_public else ""
+        return (
+            _exposure(self._before, self._now, name) if lacks_domains and not self._job.allow_public else ""
+        )
 
-    def _exposure(self, after: Readers, name: str) -> str:
-        """Return the warning for a page that would be exposed, or "". A release list stands for its files."""
-        if not is_state(name):
-            is_plain = not (is_in_releases(name) or name.startswith(RESERVED_PREFIX))
-            return _loss(self._before, after, name, bool(self._was_guarded(name))) if is_plain else ""
-        site, state = site_of(name), SiteState()
-        with suppress(IntegrityError):  # The restore reports a damaged list itself.
-            state = read_state(self._saved.get(name) or b"")
-        for release in filter(None, (state.current, *state.in_grace(time.time()))):
-            files, blobs = self._read_release(release.manifest)
-            rules = {
-                site + path: blobs.get(it.digest, b"") for path, it in files.items() if is_rules_file(path)
-            }
-            was = _readers(self._before.config, self._saved, site, rules)
-            now = _readers(after.config, self._live, site, rules)
-            names = filter(self._was_guarded, (site + it for it in files))
-            if reason := next(filter(None, (_loss(was, now, it) for it in names)), ""):
-                return reason
-        return ""
-
-    def _read_release(self, manifest: bytes) -> tuple[dict[str, File], dict[bytes, bytes]]:
-        """Return the files of a saved release by path, and its file list and rule files by digest."""
-        files: dict[str, File] = {}
+    def _release_rules(self, manifest: bytes) -> dict[bytes, bytes]:
+        """Return the file list and the rule files of a saved release by digest. A dry run stores none."""
         blobs: dict[bytes, bytes] = {}
 
         def read(digest: bytes) -> bytes:
@@ -199,24 +173,16 @@ class GuardCheck:
 
         with suppress(IntegrityError):  # The restore reports an incomplete release itself.
             for part in read_manifest(read(manifest)).parts if manifest else ():
-                files |= read_part(read(part))
-            for path in filter(is_rules_file, files):
-                read(files[path].digest)
-        return files, blobs
+                for file in (it for path, it in read_part(read(part)).items() if is_rules_file(path)):
+                    read(file.digest)
+        return blobs
 
 
-def _apps(guards: Iterable[str]) -> list[str]:
-    return [protected_folder(it) for it in guards if it.startswith(RESERVATIONS_PREFIX)]
-
-
-def _readers(
-    config: ClusterConfig, guards: Mapping[str, bytes | None], site: str | None = None,
-    of_release: PasswordFiles | None = None,
-) -> Readers:  # fmt: skip
-    """Return who can read the stored pages, or the files of a `site` whose release has some rule files."""
-    stored = (it for it in guards if site is None or not (is_state(it) or it.startswith(f"{site}/")))
-    in_force = {it: guards[it] for it in stored if not is_rules_file(it) or is_in_site(config.buckets, it)}
-    return Readers(config, {**in_force, **(of_release or {})}, _apps(guards), [] if site is None else [site])
+def _readers(config: ClusterConfig, guards: Mapping[str, bytes | None]) -> Readers:
+    in_force = {it: guards[it] for it in guards if not is_rules_file(it) or is_in_site(config.buckets, it)}
+    return Readers(
+        config, in_force, [protected_folder(it) for it in guards if it.startswith(RESERVATIONS_PREFIX)]
+    )
 
 
 def _revives(config: ClusterConfig, live: PasswordFiles, saved: PasswordFiles) -> bool:
@@ -227,19 +193,16 @@ def _revives(config: ClusterConfig, live: PasswordFiles, saved: PasswordFiles) -
     )
 
 
-def _site_objection(saved: ClusterConfig, live: ClusterConfig, site: str) -> str:
-    """Judge a site's releases. Their files have no paths, so each folder with its own setting stands in."""
-    folders = {site, *saved.private, *(prefix for prefix, _ in saved.passwords)}
-    # A site at `/` can have files in every folder that is not a bucket here.
-    folders |= {f"/{it}/" for it in saved.buckets.keys() - live.buckets.keys() - {ROOT}}
-    prefixes = (it.prefix for it in live.domains.values())
-    folders |= {it for it in prefixes if site != ROOT or top_folder(it) not in live.buckets}
-    before, after = _readers(saved, {}), _readers(live, {})
-    within = sorted(it for it in folders if it.startswith(site))
-    within += opened_examples(live, site).values()
+def _site_objection(before: Readers, after: Readers, site: str) -> str:
+    """Judge a site's releases. Their files have no paths, so an example of each rule and setting stands in."""
+    before, after = before.of_release(site), after.of_release(site)
+    examples = sorted({*before.examples(f"{site}/"), *after.examples(f"{site}/")})
+    # The visibility of a bucket says nothing about the site at `/`.
+    own = (it for it in examples if site or top_folder(it) not in after.config.buckets or before.guards(it))
     reasons = (
-        _objection(saved, after, it) or _objection(saved, after, it, True) or _loss(before, after, it)
-        for it in within
+        _objection(before.config, after, it, is_preview) or _exposure(before, after, it)
+        for it in own
+        for is_preview in (False, True)
     )
     return next(filter(None, reasons), "")
 
@@ -266,23 +229,19 @@ def _opened_bucket(before: ClusterConfig, after: ClusterConfig, name: str) -> st
     return _was_private(name) if is_open and not was_open else ""
 
 
-def _loss(before: Readers, after: Readers, name: str, may_be_guarded: bool = True) -> str:
+def _exposure(before: Readers, after: Readers, name: str) -> str:
     """Return the warning for a page that loses its guard or its privacy, or ""."""
-    if is_rules_file(name) or after.passwords(name):
+    if is_state(name):
+        return _site_objection(before, after, site_of(name))
+    if (found := exposure_of(before, after, name, name)) is None:
         return ""
-    if before.passwords(name):
-        guard = lost_guard(before, after, name, name)
-    elif guard := before.hiding_state(name):
-        # A rollback can end a release, so this matters even while the page is private.
-        guard = "" if after.hiding_state(name) or after.guards(name) else guard
-    elif (may_be_guarded or not is_public(before.config, name)) and is_public(after.config, name):
-        ways = [it for it in after.ways(name) if it.is_open]
-        if not ways or before.is_open(name):
-            return ""
+    if not (guard := found.source):
         if not is_public(before.config, name):
             return _was_private(name)
-        if not all(is_marked(after.table(it.host), name) for it in ways):
-            guard = lost_guard(before, after, name, name) or _app_at(before, name)
+        guard = f"the marker of an app in {folder_of(name)!r}"
+    elif not (is_state(guard) or before.passwords(name)):
+        if all(is_marked(after.table(it.host), name) for it in after.ways(name) if it.is_open):
+            return ""
     if guard.startswith("/") and not (is_state(guard) or is_in_site(after.config.buckets, guard)):
         ignored = "_redirects rules" if "/_redirects" in guard else "passwords in its _headers files"
         return (
@@ -290,16 +249,10 @@ def _loss(before: Readers, after: Readers, name: str, may_be_guarded: bool = Tru
             f" and would ignore the {ignored}; run `dws bucket set` with --site, or use --allow-public to"
             " restore them anyway"
         )
-    return guard and (
+    return (
         f"the files that {guard} protected are not restored, because it is missing or weaker here;"
         " restore it first, if need be with --overwrite or --at, or use --allow-public"
     )
-
-
-def _app_at(readers: Readers, name: str) -> str:
-    """Return a description of the app that hides a page, or ""."""
-    app = readers.table("").backend_at(name)
-    return f"the app at {app.prefix}" if app else ""
 
 
 def _was_private(name: str) -> str:

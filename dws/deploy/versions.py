@@ -4,16 +4,14 @@ A version is named by its release's manifest. An empty manifest stands for the s
 serves a folder of an outer site's release, or else its ordinary pages.
 """
 
-import re
 import secrets
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Container, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
-from urllib.parse import unquote
 
-from dws.access.basic_auth import auth_rule_for, states_above, unicode_forms
+from dws.access.basic_auth import states_above
 from dws.access.exposure import is_password_file, is_redirects_file
-from dws.access.password_lines import PasswordFiles, parsed_passwords, password_folders, sample_names
+from dws.access.password_lines import PasswordFiles
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import is_opaque
 from dws.access.site_rules import FILE_MAX_BYTES, Rewrite, Rules
@@ -27,15 +25,12 @@ from dws.protocol.messages import Record
 from dws.protocol.names import FILES, site_of
 from dws.protocol.releases import FRONT_PAGES, File, Release, SiteState, read_state, state_name
 from dws.protocol.urls import is_rules_file
-from dws.routing.actions import Forward
-from dws.routing.proxies import all_proxies
-from dws.routing.readers import Readers, lost_guard
+from dws.routing.readers import Readers, lost_backend_guard, lost_guard
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.publication import FILES_MAX, StoredFile, secret_hazards_among
 from dws.sdk.stored_guards import guards_above
 from dws.tenancy.config import ClusterConfig, is_in_site
-from dws.tenancy.proxies import served_prefix
 from dws.tenancy.records import Domain
 
 #: The errors of a version that is damaged, or too large to compare.
@@ -53,31 +48,6 @@ class Loss(NamedTuple):
     is_open: bool
 
 
-def guarded_paths(config: ClusterConfig, files: Mapping[str, bytes | None]) -> Iterator[str]:
-    """Yield the path of each guard as a pattern of page names, which may cover more than the guard."""
-    yield from (*password_folders(files), *(prefix for prefix, _ in config.passwords), *_refused_paths(files))
-    for domain in (it for it in config.domains.values() if it.prefix):
-        yield from (domain.prefix + unquote(it.path[1:]) for it in domain.rules if it.restricts or it.refuses)
-
-
-def _refused_paths(files: Mapping[str, bytes | None], *, of_backends: bool = False) -> Iterator[str]:
-    """Yield the paths that `_redirects` files refuse. For files, only a forced rule counts."""
-    for name in filter(is_redirects_file, files):
-        rules = Rules.parse(files[name] or b"")
-        for origin, path in rules.denials:
-            if of_backends or rules.target(path, "", page_exists=True, origin=origin):
-                yield name.removesuffix("/_redirects") + path
-
-
-def near(patterns: Iterable[str]) -> Callable[[str], object]:
-    """Return a fast test that passes at least the names that some patterns cover, to spare the matcher."""
-    forms = {form for it in patterns for form in unicode_forms(it)}
-    literals = (re.split(r"\*|:[\w-]+", it.rstrip("/"))[:2] for it in forms)
-    return re.compile(
-        "|".join(".*".join(map(re.escape, it)) for it in literals) or "(?!)", re.IGNORECASE
-    ).match
-
-
 class SiteVersions:
     """A reader for one deploy step. It keeps what it has read."""
 
@@ -89,52 +59,31 @@ class SiteVersions:
         self.client = client
         self._config: ClusterConfig | None = None
         self._rule_files: dict[bytes, PasswordFiles] = {}
+        self._around: tuple[PasswordFiles, list[str]] | None = None
+        """The rule files above the site, and the prefixes of its apps."""
 
     async def config(self) -> ClusterConfig:
         self._config = self._config or await self.client.internal.config()
         return self._config
 
     async def losses(self, old: bytes, new: bytes, old_paths: Mapping[str, str]) -> AsyncIterator[Loss]:
-        """Yield what loses its guard if one version replaces another. Only `Readers` decides that.
-
-        It is asked about the renamed files, which `old_paths` maps to their old paths, and about the files
-        that lose a rule of their own site. The guards of all others stay as they are.
-        """
-        site, config = self.site, await self.config()
-        old_files, new_files = await self.rule_files(old), await self.rule_files(new)
-        differing = {name: data for name, data in old_files.items() if new_files.get(name) != data}
-        if not (old_paths or differing):
+        """Yield what loses its guard if one version replaces another. `old_paths` has the renamed files."""
+        site, before, after = self.site, await self._readers(old), await self._readers(new)
+        # All other files keep their names and their guards, so the matcher is not asked about them.
+        may_lose_rules = before.files != after.files and bool(before.password_rules or before.denials)
+        if not (may_lose_rules or old_paths):
             return
-        outer = {it: await self._served(it) for it in guards_above([site]) if site and is_rules_file(it)}
-        apps = [site + it for it in await self.client.internal.app_paths(site)]
-        before = Readers(config, {**outer, **old_files}, apps, await self._released(old))
-        after = Readers(config, {**outer, **new_files}, apps, await self._released(new))
-        was_guarded = near(guarded_paths(config, {**outer, **old_files}))
-        was_refused = near(_refused_paths(differing))
-        old_auth, new_auth = parsed_passwords(old_files), parsed_passwords(new_files)
-
-        def may_lose_rule(name: str) -> object:
-            return was_refused(name) or (not auth_rule_for(name, new_auth) and auth_rule_for(name, old_auth))
-
         async for path in self.paths(new):
-            name, origin = site + path, site + old_paths.get(path, path)
-            if was_guarded(name) and may_lose_rule(name) and lost_guard(before, after, name, name):
-                origin = name
-            elif origin == name or not (was_guarded(origin) and lost_guard(before, after, origin, name)):
-                continue
-            shown = origin.removeprefix(site) if old else path
-            yield Loss(shown, bool(before.passwords(origin)), after.is_open(name))
-        proxies = (served_prefix(config, it.host, f"{it.path}/") for it in all_proxies(config))
-        rules = (
-            *sample_names(old_files),
-            *sample_names(new_files),
-            *_refused_paths(old_files, of_backends=True),
-        )
-        for name in sorted(it for it in {*apps, *proxies, *rules} if it.startswith(f"{site}/")):
-            for host, path in after.addresses(name):
-                way = after.way(host, path)
-                if type(way.action) is Forward and way.is_open and before.way(host, path).guards:
-                    yield Loss(name.removeprefix(site), bool(before.passwords(name)), True)
+            name = site + path
+            for origin in filter(None, (old_paths.get(path), path if may_lose_rules else "")):
+                if lost_guard(before, after, site + origin, name):
+                    yield Loss(
+                        origin if old else path, bool(before.passwords(site + origin)), after.is_open(name)
+                    )
+                    break
+        for name in {*before.examples(f"{site}/"), *after.examples(f"{site}/")} if may_lose_rules else ():
+            if lost_backend_guard(before, after, name):
+                yield Loss(name.removeprefix(site), bool(before.passwords(name)), True)
 
     async def rule_files(self, manifest: bytes) -> PasswordFiles:
         """Return the rule files that apply in a version. A release's `_redirects` file is at its root."""
@@ -226,10 +175,16 @@ class SiteVersions:
             if name.startswith(folder):
                 yield name.removeprefix(self.site)
 
-    async def _released(self, manifest: bytes) -> list[str]:
-        """Return the site whose release has the files of a version, if any."""
-        outer = None if manifest else await self._outer_release(f"{self.site}/")
-        return [self.site] if manifest else [outer[0]] if outer else []
+    async def _readers(self, manifest: bytes) -> Readers:
+        """Return who can read the files of a version."""
+        site, own = self.site, await self.rule_files(manifest)
+        if self._around is None:
+            above = {it: await self._served(it) for it in guards_above([site]) if site and is_rules_file(it)}
+            self._around = above, [site + it for it in await self.client.internal.app_paths(site)]
+        files, apps = self._around
+        outer = None if manifest else await self._outer_release(f"{site}/")
+        released = [site] if manifest else [outer[0]] if outer else []
+        return Readers(await self.config(), {**files, **own}, apps, released)
 
     async def _served(self, name: str) -> bytes:
         """Return the rule file that applies under a name outside this site's releases, or b""."""
