@@ -438,9 +438,8 @@ class ConfigRestore:
         if self._entries:
             current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
             yield from self._other_records(current)
-            self.guards.serving = ClusterConfig(
-                (current | self._stored).values(), self.guards.serving.private
-            )
+            records = (current | self._stored).values()
+            self.guards.note_domains(ClusterConfig(records, self.guards.serving.private))
 
     def after_pages(self) -> Iterator[PlannedRestore]:
         """Put the quotas in force, and store the missing entries of the logs."""

@@ -30,6 +30,7 @@ from dws.protocol.names import (
 from dws.protocol.releases import SiteState, is_state, read_manifest, read_part
 from dws.protocol.urls import is_rules_file
 from dws.routing.readers import Readers, exposure_of
+from dws.routing.survey import Survey, closures
 from dws.routing.withholding import is_marked
 from dws.sdk.all_calls import AllCalls
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
@@ -44,7 +45,7 @@ class GuardCheck:
 
     Args:
         planned: The cluster's configuration with the backup's missing domains, which follow the pages.
-        serving: The configuration that is in force. The restore updates it once it has stored those domains.
+        serving: The configuration that is in force, until `note_domains`.
     """
 
     def __init__(
@@ -142,6 +143,22 @@ class GuardCheck:
 
         return self._job.client.internal.run(refusal) if old and old != new else ""
 
+    def note_domains(self, serving: ClusterConfig) -> None:
+        """Take account of the restored domains, and name the addresses that their guards close.
+
+        Before 0.9.0, an address could be open beside a guarded one without a mark.
+        """
+        before, after = Survey(self.serving, {}), Survey(serving, {})
+        roots = {it.prefix for host, it in serving.domains.items() if host not in self.serving.domains}
+        patterns = after.guarded_patterns(roots - {""}, with_passwords=False)
+        places = {it for pattern in patterns for it in after.places(pattern)}
+        for place, reason in sorted(closures(before.readers, after.readers, places).items()):
+            self._job.reporter.warn(
+                f"{place} is now closed, because {reason}; give it a guard too, or mark it as open on purpose"
+                f" with {'`public = true` in a rule' if place.host else '`public_despite_guards`'}"
+            )
+        self.serving = serving
+
     def exposed_by(self, guard: str) -> str:
         """Return a page that overwriting a guard would expose, and that is not as in the backup, or ""."""
         is_replaced = self._job.overwrite and guard in self._live and self._live[guard] != self._saved[guard]
@@ -194,7 +211,7 @@ def _revives(config: ClusterConfig, live: PasswordFiles, saved: PasswordFiles) -
 
 
 def _site_objection(before: Readers, after: Readers, site: str) -> str:
-    """Judge a site's releases. Their files have no paths, so an example of each rule and setting stands in."""
+    """Judge a site's releases by an example of each rule and setting, because their blobs have no paths."""
     before, after = before.of_release(site), after.of_release(site)
     examples = sorted({*before.examples(f"{site}/"), *after.examples(f"{site}/")})
     # The visibility of a bucket says nothing about the site at `/`.

@@ -7,6 +7,7 @@ refusal, or "" if it has made the change.
 import shutil
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
@@ -578,6 +579,27 @@ def test_fsspec_uploads_the_hidden_files_that_it_is_given_by_name(shared_cluster
     assert scene.surplus({}) == [f"{scene.prefix}/{it}" for it in names]
 
 
+def graceless_command(scene, files, accepted):
+    words = ("deploy", scene.tree(files), "--to", scene.prefix, "--grace", "0")
+    return scene.command(*words, accepted=accepted, via_gateway=True)
+
+
+def graceless_python(scene, files, accepted):
+    return python(scene, files, accepted | {"grace_s": 0})
+
+
+def console_withdrawal(scene, files, accepted):
+    scene.deploy(files)
+    return scene.console("DELETE", "site-grace", b"", site=scene.prefix)
+
+
+def deployed_privately(scene):
+    scene.deploy(OPEN)
+    with suppress(dws.NotInForce):
+        scene.cluster.admin.set_bucket(scene.name, public=False)
+
+
+GRACELESS = (graceless_command, graceless_python, edit, console_withdrawal)
 WITHDRAWALS = (rm_command, fsspec_rm, console_delete, console_delete_folder)
 #: The site before a change, the site after it, the front ends, and True if every host must have the change.
 WHILE_A_HOST_IS_AWAY = {
@@ -588,6 +610,9 @@ WHILE_A_HOST_IS_AWAY = {
     "transaction": (stored(OPEN), LOCKED, (fsspec_transaction,), False),
     "unchanged password": (stored(LOCKED), LOCKED, UPLOADS, False),
     "ordinary update": (stored(HOME, OPEN), HOME, (mirror_command, mv_command, *UNDOS), False),
+    "file withdrawn from a release": (lambda it: it.deploy(OPEN), HOME, GRACELESS, True),
+    "private file withdrawn": (deployed_privately, HOME, GRACELESS, False),
+    "nothing withdrawn": (lambda it: it.deploy(HOME), OPEN, (graceless_python,), False),
 }
 
 

@@ -6,10 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from dws.backup.archive import Archive
+from dws.protocol.releases import state_name
 from dws.sdk.root_defaults import store_root_defaults
-from dws.tenancy.records import LifecycleRule
+from dws.tenancy.records import Domain, LifecycleRule, Rule, extra_of, page_of
 from loadgen.bench.self_signed import self_signed
-from tests.cluster.actions import RELAXED, Shell
+from tests.cluster.actions import RELAXED, Shell, write_tree
 from tests.cluster.backups.test_config_backup import everything, wipe
 from tests.support.launcher.launch import NodeCluster, launch
 
@@ -91,3 +92,51 @@ def test_public_root_of_a_backup_does_not_publish_this_clusters_folders(dws, run
     client.put({"/dumps/db.sql": b"private"})
     assert dws.json("restore saved")["kept"] == 1
     assert client.bucket("/").settings is None
+
+
+STAFF = Rule(path="/staff", allow=("10.0.0.0/8",))
+FILES = {"index.html": b"home", "staff/pay.pdf": b"pay"}
+
+
+@pytest.mark.parametrize("command", ["put", "deploy"])
+def test_file_is_not_restored_to_a_domain_that_has_lost_its_rule(dws, running, command):
+    client = running.admin
+    client.create_bucket("www")
+    dws(f"{command} {write_tree('site', FILES)} --to /www")
+    client.add_domain("www.test", to="/www")
+    client.set_domain("www.test", rules=[STAFF])
+    dws("backup saved")
+    wipe(client, "/www/")
+    client.set_domain("www.test", rules=[], allow_public=True)
+    assert "rule 1 of www.test" in dws("restore saved", 5).stderr
+    assert not any(client.stat(["/www/staff/pay.pdf", state_name("/www")]))
+    client.set_domain("www.test", rules=[Rule(path="/staff", block=True)])
+    dws("restore saved")
+
+
+def test_file_that_only_a_missing_domain_guards_follows_that_domain(dws, running):
+    """As in 0.8.0, the bucket is open beside the guarded domain without a mark."""
+    client, page = running.admin, "/www/staff/pay.pdf"
+    client.create_bucket("www", public=True)
+    client.put({f"/www/{path}": data for path, data in FILES.items()})
+    domain = Domain("www.test", "/www/", rules=(STAFF,))
+    client.put({page_of(domain): b""}, extras={page_of(domain): extra_of(domain)})
+    dws("backup saved")
+    wipe(client)
+    assert dws.json("restore saved /www", 5)["withheld"] == 1
+    assert "/www/staff/* at the gateway's own address is now closed" in dws("restore saved").stderr
+    first, second = client.stat([page_of(domain), page])
+    assert first.record.version < second.record.version
+
+
+@pytest.mark.parametrize("command", ["put", "deploy"])
+def test_no_flag_restores_a_replaced_password(dws, running, command):
+    running.admin.create_bucket("www", public=True, is_site=True)
+    for password in ("stolen", "new"):
+        files = FILES | {"_headers": f"/staff/*\n  Basic-Auth: ann:{password}\n".encode()}
+        dws(f"{command} {write_tree(password, files)} --to /www")
+        if password == "stolen":
+            dws("backup saved")
+    before = everything(running.admin, "/www/_headers", state_name("/www"))
+    assert "password that was replaced" in dws("restore saved --overwrite --allow-public", 5).stderr
+    assert everything(running.admin, "/www/_headers", state_name("/www")) == before

@@ -14,6 +14,7 @@ import dws
 from dws.cli import prompts
 from dws.deploy.store import ReleaseStore
 from dws.errors import OutcomeUnknown, Refused
+from dws.tenancy.records import Rule
 from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites.test_sites import job
 from tests.support.launcher.launch import Cluster
@@ -198,6 +199,50 @@ def test_dropped_blocking_rule_needs_consent_unless_a_password_replaces_it(shop:
         shop.deploy("three", files, confirm=shop.decline)
     assert "block: /drafts/a" in shop.told.pop() and shop.visit("/drafts/a") == 404
     assert not shop.site.review(shop.site.scan(shop.tree("three", files | locked("new")))).needs_consent
+
+
+def guard_on_domain(shop: Shop, path: str) -> None:
+    """Make a domain the site's only address, with a rule that guards a path."""
+    admin, host = shop.cluster.admin, f"{shop.name}.test"
+    admin.set_bucket(shop.name, public=False)
+    admin.add_domain(host, to=shop.prefix, allow_public=True)
+    admin.set_domain(host, rules=[Rule(path=path, allow=("10.0.0.0/8",))])
+
+
+@pytest.mark.parametrize("first", ["deploy", "put"])
+def test_deploy_does_not_rename_a_file_from_under_its_domains_rule(shop: Shop, first: str):
+    shop.cluster.command(first, shop.tree("one", {"staff/pay.pdf": b"pay"}), "--to", shop.prefix)
+    guard_on_domain(shop, "/staff")
+    with pytest.raises(dws.Unsafe, match="pay"):
+        shop.deploy("two", {"team/pay.pdf": b"pay"})
+    assert shop.deploy("two", {"staff/2027/pay.pdf": b"pay"}).is_new
+
+
+def test_rollback_does_not_move_a_file_from_under_its_domains_rule(shop: Shop):
+    for path in ("pay.pdf", "staff/pay.pdf"):
+        shop.deploy("one", {path: b"pay"})
+    guard_on_domain(shop, "/staff")
+    for keep_passwords in (True, False):
+        with pytest.raises(dws.Unsafe, match="pay"):
+            shop.site.rollback(keep_passwords=keep_passwords)
+    assert shop.site.rollback(allow_public=True).shown == 1
+
+
+@pytest.mark.parametrize("rules", [locked("new", "/team/*"), {"_redirects": b"/team/* /index.html 404!"}])
+def test_guard_moves_from_a_release_to_its_domain_without_a_flag(shop: Shop, rules):
+    shop.deploy("one", {"team/a": b"a"} | rules)
+    guard_on_domain(shop, "/team")
+    assert shop.deploy("two", {"team/a": b"a"}).is_new and not shop.told
+
+
+@pytest.mark.parametrize("rules", [locked("new", "/team/*"), {"_redirects": b"/team/* /index.html 404!"}])
+def test_guard_goes_with_its_files_without_a_flag_and_holds_during_the_grace_period(shop: Shop, rules):
+    paths = ("team/pay.pdf", "team/app.3f9a1c7e.js")
+    shop.deploy("one", dict.fromkeys(paths, b"pay") | rules)
+    cookie = ask(f"{shop.cluster.gateway}{shop.prefix}/").headers["set-cookie"].partition(";")[0]
+    shop.deploy("two")
+    for fields in ({}, {"cookie": cookie}):
+        assert {shop.visit(f"/{it}", **fields) for it in paths} <= {401, 404}
 
 
 @pytest.mark.parametrize("way", ["rm", "put", "put --delete", "standard input"])
