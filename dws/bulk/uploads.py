@@ -68,7 +68,7 @@ class Upload(FileChange, kw_only=True):
         hazards = await super()._hazards()
         secrets = Consent().including(hazards).secrets
         hidden = [it for it in (*self.stored, *self.copied) if is_hidden(it) and is_public(config, it)]
-        needing_name = await self.client.internal.runner.offload(_withheld_unless_named, config, hidden)
+        needing_name = await self.client.internal.runner.offload(withheld_unless_named, config, hidden)
         files = [it for it in self.files if it.name in secrets]
         pages = await self.client.stat({*hidden, *(it.name for it in files)})
         records = (it.record for it in pages if it)
@@ -81,8 +81,8 @@ class Upload(FileChange, kw_only=True):
         return unaccepted(hazards, await self.client.internal.runner.offload(Consent.of, same))
 
 
-def _withheld_unless_named(config: ClusterConfig, names: Iterable[str]) -> set[str]:
-    """Return those of some hidden files that no mark or policy publishes."""
+def withheld_unless_named(config: ClusterConfig, names: Iterable[str]) -> set[str]:
+    """Return the hidden files in public places among some names, except those that a mark or policy names."""
     readers = Readers(config)
     ways = ((name, way) for name in names for way in readers.ways(name, is_named=False))
     return {name for name, way in ways if way.withheld == HIDDEN_FILE and not way.is_private}

@@ -60,7 +60,7 @@ def test_file_is_named_only_by_its_owner_in_a_public_place(shared_cluster, tmp_p
     fs = DwsFileSystem(admin.balancer, key=cluster.key())
     fs.copy(f"{folder}/.a", f"{folder}/.copied")
     fs.copy(f"{folder}/.a", f"{folder}/.named", include_hidden=True)
-    fs.mv(f"{folder}/.a", f"{folder}/.moved")
+    assert "--include-hidden" in cluster.command("mv", f"{folder}/.a", f"{folder}/.moved").stderr
     assert [named(cluster, f"{folder}/{it}") for it in (".copied", ".named", ".moved")] == [
         False,
         True,

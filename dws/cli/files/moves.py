@@ -9,6 +9,7 @@ from dws.bulk.executor import execute
 from dws.bulk.moves.plan import Plan, plan_move
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.record import Busy
+from dws.bulk.uploads import withheld_unless_named
 from dws.cli import exits, output, prompts, trees
 from dws.cli.files import name_hints
 from dws.cli.help_layout import examples
@@ -64,6 +65,9 @@ def mv(
         output.warn_of_each(plan.warnings)
         if not dry_run:
             client.internal.run(_run, plan)
+        if not move.is_folder and withheld_unless_named(client.internal.config(), [move.target]):
+            advice = "to publish it, upload it with `dws put --include-hidden`"
+            output.warn(f"visitors do not get the hidden file {move.target}; {advice}")
     document = {"source": move.source, "target": move.target, "moved": plan.count, "dry_run": dry_run}
     text = f"{output.pages_text(plan.count)} from {move.source} to {move.target}"
     session.print_result(document, output.printable(f"{'would move' if dry_run else 'moved'} {text}"))
