@@ -124,8 +124,8 @@ def test_proxy_applies_its_options_and_passwords_and_serves_no_file(shared_clust
         for target in ("/api/admin", "/api/ADMIN/x", "/api/admin/../x", "/api/x/..;/admin/", "/api//admin/"):
             assert (target, visit(target).status) == (target, 401)
             assert visit(target, **LOGIN).headers["cache-control"] == "private, no-cache"
-        for target, passes_login in (("/api/admin", False), ("/api/open", True)):
-            assert ("authorization" in json.loads(visit(target, **LOGIN).body)["headers"]) == passes_login
+        for target in ("/api/admin", "/api/open"):
+            assert "authorization" not in json.loads(visit(target, **LOGIN).body)["headers"]
         assert ("Cache-Control", "s-maxage=60") in visit("/api/open").headers.items()
         assert visit("/api/admin").headers["x-a"] == "b"
         assert json.loads(visit("/x/../api/open").body)["target"] == "/open"
