@@ -53,11 +53,9 @@ class GuardReview:
         self._client, self._before, self._after = client, before, after
         self._changes = [it for it in changes if _affects_guards(it)]
         self._hosts = {it.host for it in self._changes if it.host}
-        # Ending all passwords of a folder is the very purpose of the command that does it.
-        # Other passwords end because they have followed their domain.
-        removals = [it for it in self._changes if isinstance(it.new, SitePassword) and it.action == REMOVE]
-        ended = [it.new for it in removals if it.is_reviewed or it.is_implied]
-        self._ends_user = len(ended) < len(removals)
+        # A command has named the passwords that it ends, and implied ones have followed their domain.
+        removals = (it for it in self._changes if isinstance(it.new, SitePassword) and it.action == REMOVE)
+        ended = (it.new for it in removals if not it.mark)
         self._guarded = before.with_records(*ended, *self._returning_domains())
         """The configuration whose guards must not be lost."""
         domains = (it.domains.get(host) for it in (self._guarded, after) for host in self._hosts)
@@ -139,7 +137,7 @@ class GuardReview:
         # A file that cannot be read may have had a guard, but nothing may rely on it.
         readable = {name: data for name, data in self._files.items() if data is not None}
         states = (self._before, readable), (self._guarded, self._files), (self._after, readable)
-        before, guarded, after = surveys = [Survey(*it, self._apps) for it in states]
+        before, guarded, after = surveys = [Survey(config, files, self._apps) for config, files in states]
 
         def is_real(place: Place, find: Callable[[Iterable[Place]], object]) -> bool:
             listed = next(filter(None, map(names.get, folders_above(self._folder_of(place)))), None)
@@ -190,7 +188,7 @@ class GuardReview:
         text = f"{source} guards what these addresses would offer without a guard"
         remedy = "give them a guard too" if place.host else "make the folder private"
         # A file says everything itself, so no flag adds a mark to it.
-        if any(it.mark for it in self._changes):
+        if any(it.mark and not it.is_implied for it in self._changes):
             yield Hazard(ErrorReason.EXPOSURE, text, _names(closed), f"{remedy}, or {mark}")
         else:
             yield Hazard(ErrorReason.EXPOSURE, text, _names(closed), remedy, ALLOW_PUBLIC)
@@ -205,7 +203,7 @@ class GuardReview:
         remedy = f"first run {' and '.join(commands[:NAMED_MAX])}" if commands else "keep their guards"
         text = "anyone could read these paths, which would lose their last guard"
         if lost:
-            yield exposure(text, "add another user first" if self._ends_user else remedy, _names(lost))
+            yield exposure(text, remedy, _names(lost))
 
     def _lifted_passwords(self, after: Survey) -> Iterator[Hazard]:
         """Yield a hazard if an exemption lifts all of a password, or a key's exemption a part of it."""

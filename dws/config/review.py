@@ -302,8 +302,11 @@ class Review:
             return []
         is_folder, outer = passwords.is_folder_prefix(prefix), setting_for(after, prefix, record.previews)
         hazards = []
-        if record.previews and not (change.is_reviewed or outer):
-            text = f"without its last user, the previews of {prefix} would need no password"
+        # A command that names a user does not say that the protection ends. A file gets the review of guards.
+        if (record.previews or not change.mark) and not (change.is_reviewed or outer):
+            text = (
+                f"without its last user, visitors of {passwords.shown_prefix(prefix)} would need no password"
+            )
             hazards.append(exposure(text, "add another user first"))
         if is_folder and not record.previews:
             hazards += await publication.password_removal_hazards(client, after, prefix)

@@ -181,9 +181,8 @@ class Served:
         apps = await client.internal.app_paths("")
         old = Readers(before, {}, apps, self.sites)
         new = Readers(after, {}, [it for it in apps if it not in ended_apps], self.sites)
-        names = (
-            name for name, it in self.files.items() if _serves(new, name, it) and not _serves(old, name, it)
-        )
+        served, ended = (name for name, it in self.files.items() if _serves(new, name, it)), tuple(ended_apps)
+        names = (it for it in served if it.startswith(ended) or not _serves(old, it, self.files[it]))
         return await client.internal.runner.offload(unusual_first, names)
 
 

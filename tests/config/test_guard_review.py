@@ -13,6 +13,7 @@ from dws.protocol.releases import state_name
 from dws.routing.validation import checked_domain
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy, ProxyUpstream, Rule, SitePassword
+from dws.tenancy.records.marks import Mark
 from tests.tenancy.test_config import config_of
 
 SHOP, PRIVATE, PUBLIC = (
@@ -82,7 +83,7 @@ def review(stored, wanted):
     client = SimpleNamespace(
         stat=stat, internal=SimpleNamespace(runner=SimpleNamespace(offload=offload), app_paths=no_apps)
     )
-    changes = [Change.to(before, it) for it in wanted]
+    changes = [Change.to(before, it, mark=Mark("file")) for it in wanted]
     return complete(GuardReview(client, before, after, changes).findings()), after
 
 
