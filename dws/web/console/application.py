@@ -3,7 +3,7 @@
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -46,7 +46,7 @@ from dws.web.console.requests.messages import (
     send_json,
 )
 from dws.web.console.requests.seen import Seen
-from dws.web.console.services.links import LINKS
+from dws.web.console.services.links import LINKS, Download
 from dws.web.console.settings import ConsoleSettings
 from dws.web.monitoring.routes import DASHBOARD, dashboard_file
 from dws.web.proxy.guard_checks import GuardChecks
@@ -231,7 +231,7 @@ class Console:
         self._services = Services(link, permission, settings, settings.gateway_url, spool)
         self._assets = Assets()
         busy = "the console has too many requests in progress; retry later"
-        self._transfers = link.transfers
+        self._transfers, self._rechecks = link.transfers, link.rechecks
         self._unverified = SharedBudget(_UNVERIFIED_MAX, busy)
         proxies, memory = TrustedProxies(settings.access_log.proxies), AppMemory(link.memory.apps_bytes)
         self._logins = Proxies(link, frozenset(), proxies, memory, lambda scope, size_bytes: None)
@@ -284,6 +284,13 @@ class Console:
         guards = guards_of_rules(frozenset(rules.guarding([request.path], unmet)))
         await self._guards.check(request, guards, copied=rules.copied_headers)
 
+    async def _recheck(self, request: Exchange, download: Download) -> None:
+        """Raise HttpError if a download has lost its link, its key or its admission to the console."""
+        services, name, link = self._services, download.name, download.link
+        await self._check_guards(request, services.watch.config)
+        await services.links.check_not_withdrawn(link)
+        await services.sources.open(await services.links.signer(name, link), name, link.site, link.release)
+
     async def _route(self, request: Exchange, reader: BodyReader) -> None:
         services, path = self._services, request.path
         services.authenticator.check_host(request)
@@ -307,6 +314,10 @@ class Console:
             request.operation = "link"
             with Claim(self._unverified, 1):
                 download = await services.links.verified(request)
-            await services.downloads.send(request, download)
+            self._rechecks.add(request, partial(self._recheck, request, download))
+            try:
+                await services.downloads.send(request, download)
+            finally:
+                self._rechecks.discard(request)
         else:
             self._assets.send(request)

@@ -1,11 +1,13 @@
 """Open requests end with their permission, and with no other change. The gateway is real."""
 
+import json
 import socket
 from base64 import b64encode
 from contextlib import ExitStack
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
+import boto3
 import pytest
 
 import dws
@@ -144,3 +146,27 @@ def test_download_ends_when_it_is_refused_but_not_after_a_deploy(cluster, start,
     admin.revoke_access_key(name)
     until(lambda: has_ended(with_key), "the download of the revoked key ends")
     assert removed[1].read() == LARGE
+
+
+def test_downloads_over_s3_and_from_the_console_end_with_their_key_link_or_bucket(cluster, start):
+    admin, name, public = cluster.admin, cluster.bucket(), cluster.bucket(public=True)
+    admin.put({f"/{name}/a.bin": LARGE, f"/{public}/a.bin": LARGE})
+    key = admin.create_access_key(name, read=[f"/{name}/"])
+    s3 = boto3.client("s3", "us-east-1", None, False, None, cluster.s3, *key.token.split(":")[-2:])
+    signed = s3.generate_presigned_url("get_object", {"Bucket": name, "Key": "a.bin"})
+    body = json.dumps({"name": f"/{name}/a.bin", "valid_s": 3600})
+    links = [
+        json.loads(ask(f"{cluster.console}/api/links", "POST", body, token=key.token).body) for _ in range(2)
+    ]
+
+    def download(url, base):
+        return start(urlsplit(base).netloc, urlsplit(url)._replace(scheme="", netloc="").geturl(), {}, base)
+
+    of_key = download(signed, cluster.s3), download(links[0]["url"], cluster.console)
+    ending = download(f"/{public}/a.bin", cluster.s3), download(links[1]["url"], cluster.console)
+    admin.set_bucket(public, public=False)
+    assert ask(f"{cluster.console}/api/links?id={links[1]['id']}", "DELETE", token=key.token).status == 200
+    until(lambda: all(map(has_ended, ending)), "the unsigned download and the withdrawn link end")
+    assert not any(map(has_ended, of_key))
+    admin.revoke_access_key(name)
+    until(lambda: all(map(has_ended, of_key)), "the downloads of the revoked key end")

@@ -7,12 +7,14 @@ lease covers its lookup. A change of the version's lock or tags ends that like a
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
+from functools import partial
 from sys import getsizeof
 from typing import Final
 
 from msgspec import Struct
 
+from dws.access.policy import Action, FrontEnd, Principal
 from dws.client.download import Replaced, replaced
 from dws.client.local_reads import unlocated
 from dws.client.lookup import LocatedPage, Lookup, NotInSync
@@ -28,6 +30,7 @@ from dws.web.base.content.bodies import PAGE_MAX
 from dws.web.base.content.conditional import SANDBOX, ConditionResult, content_range, http_date
 from dws.web.monitoring.counters import VisitReporters
 from dws.web.s3.auth.anonymous import AnonymousReads
+from dws.web.s3.auth.authentication import Permissions
 from dws.web.s3.context.request import S3Request, respond_xml
 from dws.web.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage, listed_version, open_span
 from dws.web.s3.operations.locks import lock_headers, withheld_lock_headers
@@ -58,7 +61,7 @@ from dws.web.s3.wire.targets import (
 )
 from dws.web.s3.wire.xml import element, fields
 from dws.web.server.exchange import Exchange
-from dws.web.server.headers import Headers
+from dws.web.server.headers import Headers, HttpError
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16
@@ -175,7 +178,7 @@ class ObjectReader:
         body = (bodies.cached(own, "") or bodies.from_host(own)) if fits else None
         if body is None and page is None:
             async with open_span(link, Span(own.name, own.version, result.start, result.end)) as download:
-                await download.send(exchange, result.status, headers)
+                await self._send_long(request, download.send(exchange, result.status, headers))
         elif is_cheap:
             await self._send_from_memory(exchange, own, result, headers, body)
         elif fits:
@@ -184,7 +187,29 @@ class ObjectReader:
                 await exchange.connection.writer.drained()
         else:
             with await bodies.open(own, result.start, result.end) as download:
-                await download.send(exchange, result.status, headers)
+                await self._send_long(request, download.send(exchange, result.status, headers))
+
+    async def _send_long(self, request: S3Request, sending: Awaitable[None]) -> None:
+        """Send an object for as long as the request's sender may read it."""
+        self._link.rechecks.add(request.exchange, partial(self._recheck, request))
+        try:
+            await sending
+        finally:
+            self._link.rechecks.discard(request.exchange)
+
+    async def _recheck(self, request: S3Request) -> None:
+        """Raise HttpError if the sender may no longer read the object. Its signature may expire."""
+        config, sender = self._link.watch.config, request.sender
+        if sender.key is not None:
+            if (key := config.keys.get(sender.key.id)) is None or key.why_invalid(time.time()):
+                raise HttpError(403, "its access key was revoked, or has expired")
+            sender = Principal.of_key(FrontEnd.S3, key)
+        try:
+            Permissions(config, sender).check(Action.READ, request.bucket, request.key)
+            if sender.is_anonymous:
+                await self._anonymous.readable_version(config, f"/{request.bucket}/{request.key}")
+        except S3Error as error:
+            raise HttpError(error.status, error.reason) from None
 
     async def _send_from_memory(
         self, exchange: Exchange, page: LocatedPage, result: ConditionResult, headers: Headers,
