@@ -16,6 +16,7 @@ from dws.tenancy.records import Bucket, Domain, Proxy, Setting, SitePassword, pa
 from dws.tenancy.records.marks import Mark
 from dws.tenancy.records.proxies import ErrorPage
 from dws.tenancy.records.registry import removal_time
+from dws.tenancy.records.withholding import UpgradeMark
 
 ADD, CHANGE, REMOVE = "add", "change", "remove"
 #: The record stays, and only the file that declares it changes.
@@ -50,6 +51,7 @@ class Change(NamedTuple):
         is_reviewed: True if the author has already accepted the harm that is the change's very purpose, such
             as the end of all passwords of a folder.
         entry: The audit entry, if the records do not tell what was asked for. Its time and author are unused.
+        may_close: True if the change removes a mark in order that its address withholds files.
     """
 
     action: str
@@ -63,6 +65,7 @@ class Change(NamedTuple):
     is_implied: bool = False
     is_reviewed: bool = False
     entry: AuditEntry | None = None
+    may_close: bool = False
 
     def __repr__(self) -> str:
         return f"Change({self.action} {self.page})"
@@ -140,6 +143,6 @@ def removed(record: Any, now: float) -> Any:
         return record.removed(now)
     if isinstance(record, SitePassword):
         return SitePassword(record.prefix, record.user, record.previews, removed_at=now)
-    if isinstance(record, Domain | ErrorPage):
+    if isinstance(record, Domain | ErrorPage | UpgradeMark):
         return replace(record, removed_at=now)
     return replace(record, sealed_secret=b"", revoked_at=now)

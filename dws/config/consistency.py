@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from dws.config.change import ADD, KEEP, Change, World, removed
 from dws.config.entries import proxy_entry
+from dws.config.marks import marks_of, with_upgrade_marks
 from dws.errors import BadRequest, OverBound, Refused
 from dws.primitives.printable import shell_word
 from dws.primitives.versions import old_peer_refusal
@@ -32,7 +33,7 @@ from dws.runtime.endpoints import BEATS_OFFSET
 from dws.tenancy.certification import check_certifiable
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.proxies import PLACEHOLDERS, check_names_free
-from dws.tenancy.records import DOMAINS, Bucket, Domain, Proxy, ProxyUpstream, page_of
+from dws.tenancy.records import DOMAINS, Domain, Proxy, ProxyUpstream, page_of
 from dws.tenancy.records.proxies import ErrorPage
 from dws.tenancy.records.registry import removal_time
 from dws.tenancy.upstreams import UNIX, parse_upstream, why_forbidden
@@ -42,10 +43,11 @@ _LOOPBACK: Final = "127.0.0.1"
 
 def completed(world: World, changes: list[Change]) -> list[Change]:
     """Return the changes with those that they imply, in the order of their writes. Raises for a conflict."""
+    changes = with_upgrade_marks(world, changes)
     by_page = {it.page: it for it in changes}
     _check_room(world.config, changes)
     check_names(world, [it for it in changes if isinstance(it.new, Domain) and it.has_effect])
-    if any(_marks_of(it.new) - _marks_of(it.old) for it in changes):
+    if any(marks_of(it.new).keys() - marks_of(it.old).keys() for it in changes):
         check_nodes_serve(world.status, "the mark of an address that is public despite a guard")
     hosts = dict.fromkeys(it.host for it in changes if it.host)
     after = _with_domains(world.config, changes)
@@ -56,12 +58,6 @@ def completed(world: World, changes: list[Change]) -> list[Change]:
     if relayed := new_relays(world.config, after, hosts):
         _check_relays(world, after, relayed, by_page)
     return sorted((it for it in changes if it.action != KEEP or it.is_implied), key=lambda it: it.order)
-
-
-def _marks_of(record: object) -> set[str]:
-    if isinstance(record, Domain):
-        return {it.path for it in record.rules if it.public}
-    return set(record.public_despite_guards if isinstance(record, Bucket) else ())
 
 
 def _with_domains(config: ClusterConfig, changes: list[Change]) -> ClusterConfig:

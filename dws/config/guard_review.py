@@ -6,7 +6,7 @@ the folders read, because a rule file may supply the missing guard, or no file m
 
 import socket
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,6 +29,8 @@ from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix, shown_prefix
 from dws.tenancy.records import ROOT, Bucket, Domain, Rule, SitePassword
 from dws.tenancy.upstreams import parse_upstream
+
+GUARDS_UPSTREAM: Final = "guards its upstream"
 
 
 class Findings(NamedTuple):
@@ -66,8 +68,13 @@ class GuardReview:
         self._deployed: set[str] = set()
         self._pairs: list[list[Pair]] = []
 
-    async def findings(self, deployed: str = "", release: RuleFiles | None = None) -> Findings:
-        """Return the findings. A deploy will publish the files of `release` in the folder `deployed`."""
+    async def findings(
+        self, deployed: str = "", release: RuleFiles | None = None, read: Collection[str] = ()
+    ) -> Findings:
+        """Return the findings. A deploy will publish the files of `release` in the folder `deployed`.
+
+        The rule files in the folders of `read` count even if the change does not seem to concern them.
+        """
         if not self._changes:
             return Findings({}, {}, [])
         offload, self._apps = self._client.internal.runner.offload, await self._client.internal.app_paths("")
@@ -75,7 +82,7 @@ class GuardReview:
         found = await offload(self._compare)
         folders = {self._folder_of(it) for it in (*found.closed, *found.lost)} | self._with_guard_files()
         names: dict[str, Collection[str]] = {}
-        for folder in filter(is_folder_prefix, folders):
+        for folder in filter(is_folder_prefix, folders := folders.union(read)):
             listed, files = await served_rules(
                 self._client, self._after, folder, release if folder == deployed else None
             )
@@ -158,6 +165,7 @@ class GuardReview:
         patterns = after.guarded_patterns(self._roots, with_passwords=False)
         closed = closed_at({it for pattern in patterns for it in after.places(pattern)})
         closed = {it: reason for it, reason in closed.items() if is_real(it, closed_at)}
+        closed = {} if any(it.may_close for it in self._changes) else closed
         patterns = guarded.guarded_patterns(self._roots)
         lost = lost_at({it for pattern in patterns for each in surveys[1:] for it in each.places(pattern)})
         # Outside of a deployed site, the next upload may arrive at any path.
@@ -171,7 +179,7 @@ class GuardReview:
                 ((before, before), (after, after), (guarded, after)), self._pairs, strict=True
             )
         )
-        closed |= {it: f"{source} guards its upstream" for it, source in doors.items() if it not in known}
+        closed |= {it: f"{source} {GUARDS_UPSTREAM}" for it, source in doors.items() if it not in known}
         lost |= dict.fromkeys(moved.keys() - doors.keys() - known.keys(), False)
         hazards = [*self._lifted_passwords(after), *self._new_listings(after), *self._second_passwords()]
         return Findings(closed, lost, [*self._closing(closed), *self._losing(lost), *hazards])

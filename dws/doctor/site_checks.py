@@ -7,14 +7,19 @@ from typing import TYPE_CHECKING, Final
 
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
+from dws.access.visibility import is_public
 from dws.deploy.project import read_rules
 from dws.deploy.rule_files import check_text
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import Sites, rule_file_findings
+from dws.doctor.rules.withholding import hidden_file_findings, unnamed_files
 from dws.errors import DwsError, NotFound
+from dws.protocol.messages import Record
 from dws.protocol.names import FILES
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
+from dws.routing.readers import Readers
 from dws.sdk.inputs.file_scan import PlannedFile
+from dws.sdk.stored_guards import GuardReader
 from dws.tenancy.config import ClusterConfig, is_in_site
 from dws.tenancy.records import Domain
 
@@ -86,12 +91,13 @@ def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Dom
 
 
 def check_cluster(client: "Client", sites: Sites) -> list[Finding]:
-    """Check the rule files that are stored in the cluster.
+    """Check the rule files and the hidden files that are stored in the cluster.
 
     Stop with a notice at the first unreadable page, because each further one could take a full timeout.
     """
     known = [f"{root}/{file}" for root in sorted(sites.roots) for file in _FILES]
-    listed = [record.name for record in islice(client.list(kinds=FILES), NAMES_MAX)]
+    records = list(islice(client.list(kinds=FILES), NAMES_MAX))
+    listed = [record.name for record in records]
     pages = client.stat(list(dict.fromkeys(filter(is_rules_file, known + listed))))
     found: list[Finding] = []
     for record in islice((page.record for page in pages if page), FILES_MAX):
@@ -104,4 +110,13 @@ def check_cluster(client: "Client", sites: Sites) -> list[Finding]:
             text = f"cannot be read, so some _headers and _redirects files were not checked: {error}"
             return [*found, notice("rules-unread", name, text, "run `dws doctor` again later")]
         found += rule_file_findings(name, name, data, sites)
-    return found
+    return found + _hidden_files(client, records)
+
+
+def _hidden_files(client: "Client", records: Iterable[Record]) -> list[Finding]:
+    config = client.internal.config()
+    public = (it for it in unnamed_files(records) if is_public(config, it))
+    if not (names := list(islice(public, FILES_MAX))):
+        return []
+    files = client.internal.run(lambda it: GuardReader(it, config.buckets).files_above(names))
+    return list(hidden_file_findings(Readers(config, files), names))

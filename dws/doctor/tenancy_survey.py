@@ -7,6 +7,9 @@ from typing import Final
 
 from dws.access.visibility import visibility
 from dws.auth.keys import ClientKey
+from dws.config.guard_review import GUARDS_UPSTREAM
+from dws.config.marks import mark_address, marked_addresses, unconfirmed_marks
+from dws.config.upgrade import second_ways, why_too_early
 from dws.deploy.blobs import ReleaseBlobs, check_site
 from dws.deploy.deploy import ClientLink, take
 from dws.deploy.site import search_sites
@@ -16,6 +19,7 @@ from dws.doctor.rules.domain_rules import near_miss_findings
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, scripts_blocked, site_incomplete
 from dws.doctor.rules.space import history_finding, is_filled_by_history
+from dws.doctor.rules.withholding import not_started, second_way, unconfirmed_mark
 from dws.doctor.served_proxies import leftover_findings, replacement, served_proxies
 from dws.errors import DwsError, TimedOut
 from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
@@ -37,7 +41,7 @@ from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.sdk.stored_guards import GuardReader
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.records import ROOT, AccessKey, Domain
+from dws.tenancy.records import ROOT, AccessKey, Domain, page_of
 
 #: Time limit for checking the domains, each of which costs a request or two.
 _DOMAINS_MAX_S: Final = 5.0
@@ -75,9 +79,22 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         yield from _sandboxed_sites(client, config)
         yield from rules.reserved_domain_findings(status, config)
         yield from check_app_buckets(client, status, config)
+        yield from _second_ways(client, status, config)
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
+
+
+def _second_ways(client: Client, status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
+    if not config.changed(is_served=True).withholds:
+        yield not_started(why_too_early(status))
+        return
+    owners = marked_addresses(config)
+    for address in sorted(owners.keys() & unconfirmed_marks(config)):
+        yield unconfirmed_mark(address, config.declared_by(page_of(owners[address])))
+    places = client.internal.run(second_ways, config)
+    for address, reason in sorted({mark_address(config, it): why for it, why in places.items()}.items()):
+        yield second_way(address, reason, is_upstream=reason.endswith(GUARDS_UPSTREAM))
 
 
 def _sandboxed_sites(client: Client, config: ClusterConfig) -> Iterator[Finding]:

@@ -46,6 +46,8 @@ def withholding(
         site_rules: The live rules of each of the `other_roots`.
         is_named: True if the owner has published the file on purpose, in a release or by a flag.
     """
+    if not table.config.withholds:
+        return ""
     if is_hidden(name[len(table.root) :]) and not (is_named or _names_hidden(table, name)):
         return HIDDEN_FILE
     source = next(filter(None, _guards_elsewhere(table, name, site_rules)), "")
@@ -69,7 +71,7 @@ def site_refusal(rules: Rules, root: str, name: str) -> str:
 
 def is_marked(table: RouteTable, name: str) -> bool:
     """Return True if a mark says that a page, or a path of a backend, is open on purpose at this address."""
-    return any(_marks(table, name))
+    return any(marks_at(table, name))
 
 
 def _other_domains(table: RouteTable, name: str) -> Iterator[Domain]:
@@ -101,7 +103,7 @@ def _guards_elsewhere(table: RouteTable, name: str, site_rules: Mapping[str, Rul
         yield site_refusal(rules, root, name)
 
 
-def _marks(table: RouteTable, name: str) -> Iterator[str]:
+def marks_at(table: RouteTable, name: str) -> Iterator[str]:
     """Yield the marks of this address that cover a page, each as a pattern of page names."""
     if table.domain:
         yield from (table.root + it.path for it in table.rules.marks(name[len(table.root) :]))
@@ -115,7 +117,7 @@ def _names_hidden(table: RouteTable, name: str) -> bool:
     """Return True if a mark or a bucket's policy covers a file, and spells all that makes its name hidden."""
     bucket = table.config.buckets.get(top_folder(name), DEFAULTS)
     policy = (f"/{bucket.name}/{it}" for it in PublicAccess.of_policy(bucket).resources)
-    for pattern in (*_marks(table, name), *(it for it in policy if matches_wildcards(it, name))):
+    for pattern in (*marks_at(table, name), *(it for it in policy if matches_wildcards(it, name))):
         start, star, _ = pattern.partition("*")
         rest = name[len(start) :] if name.startswith(start) else name
         if (is_hidden(start) and not is_hidden(f"/{rest}")) or (star and is_hidden(pattern.split("*")[-1])):

@@ -21,10 +21,21 @@ from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry, with_records
-from dws.tenancy.records import Domain, Proxy, Rule, Setting, extra_of, page_of, setting_of
+from dws.tenancy.records import (
+    Bucket,
+    Domain,
+    Proxy,
+    Rule,
+    Setting,
+    extra_of,
+    page_of,
+    record_kind,
+    setting_of,
+)
 from dws.tenancy.records.domains import DOMAIN_KIND, RulePart, split_domain
 from dws.tenancy.records.marks import Mark, mark_in, with_mark
 from dws.tenancy.records.registry import check_readable, removal_time
+from dws.tenancy.records.withholding import Withholding
 from dws.tenancy.rewriting import DROPS_RULES, rewritten
 
 #: A removed domain has one page. If its guarded paths take more than this, all paths count as guarded.
@@ -97,6 +108,12 @@ class RecordWrite(NamedTuple):
 
 async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], *entries: AuditEntry) -> None:
     """Store records and their audit entries atomically. Raises BadRequest, Conflict or Refused."""
+    creates = any(
+        it.version == ABSENT and record_kind(it.page).record_type in (Bucket, Domain) for it in writes
+    )
+    if creates and (await client.internal.config()).is_blank:
+        # Without this record, a new cluster would look like one that an earlier release has configured.
+        writes = [*writes, RecordWrite.of(Withholding(), ANY)]
     stored = await _replaced_pages(client, writes)
     writes = [each for it in writes for each in _with_rule_parts(it, stored.get(it.page))]
     extras = {it.page: _extra_for(it, stored.get(it.page)) for it in writes}

@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.catalog.disk.findings import finding
+from dws.config.upgrade import start_withholding
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
 from dws.hazards import Unsafe, describe
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
@@ -60,6 +61,7 @@ from patterns.zeromq import interrupts
 #: The healthy states: a web server that is in sync and serving, or a balancer that is leader or standby.
 _UP: Final = (ALIVE, DRAINING, "leading", "following")
 
+_UPGRADE_RETRY_S: Final = 30.0
 _POLL_S: Final = 0.05
 _START_TIMEOUT_S: Final = 120.0
 #: The timeout of one request that checks whether a balancer has become the leader.
@@ -137,6 +139,8 @@ class Supervisor:
             self._watcher = threading.Thread(target=self._watch, name="supervisor")
             self._watcher.start()
             self._store_root_defaults()
+            if not self._start_withholding():
+                threading.Thread(target=self._await_withholding, name="upgrade", daemon=True).start()
             if self.options.site is not None:
                 self._upload_site(self.options.site)
         except BaseException:
@@ -339,6 +343,19 @@ class Supervisor:
         except DwsError as error:
             # A cluster whose disks are full must start, so that files can be removed.
             self._say(f"/ keeps no history until a later start can store its settings: {error}")
+
+    def _start_withholding(self) -> bool:
+        """Return False if a separate node is too old for that, or if the cluster cannot store it now."""
+        try:
+            with self.client() as client:
+                return client.internal.run(start_withholding)
+        except DwsError as error:
+            self._say(f"cannot start withholding guarded files yet: {error}")
+            return False
+
+    def _await_withholding(self) -> None:
+        while not (self._stop_watching.wait(_UPGRADE_RETRY_S) or self._start_withholding()):
+            pass
 
     def _upload_site(self, site: Path) -> None:
         """Upload the directory `site`, unless an earlier start did: that would overwrite later edits."""

@@ -35,6 +35,7 @@ from dws.tenancy.records.certificates import AccountBinding, DnsProvider
 from dws.tenancy.records.domains import RulePart, joined_domain
 from dws.tenancy.records.marks import Mark, mark_in
 from dws.tenancy.records.registry import removal_time, required_prefixes
+from dws.tenancy.records.withholding import WITHHOLDING_PAGE
 
 DEFAULTS: Final = Bucket(ROOT)
 #: In the balancer's list of private prefixes, those after this one are closed to credentials too.
@@ -125,11 +126,14 @@ class ClusterConfig:
         records: The pages below CONFIG_PREFIX.
         private: The prefixes of the balancer's `private` setting.
         has_keys: If True, `/` is private unless its record says otherwise.
+        is_served: True if a gateway serves by it. Reviews leave this False; see `withholds`.
     """
 
     def __init__(
-        self, records: Iterable[Record] = (), private: Iterable[str] = (), *, has_keys: bool = False
-    ) -> None:
+        self, records: Iterable[Record] = (), private: Iterable[str] = (), *, has_keys: bool = False,
+        is_served: bool = False,
+    ) -> None:  # fmt: skip
+        self.is_served = is_served
         self.private = tuple(private)
         self.unconfirmed = tuple(dropwhile(lambda it: it != UNCONFIRMED, self.private))[1:]
         """The folders that nobody has confirmed since a recovery of the catalog."""
@@ -169,7 +173,8 @@ class ClusterConfig:
         """Return the same records with this value of the balancer's `private` setting."""
         if private == self.private:
             return self
-        return ClusterConfig((), private, has_keys=self._has_keys).with_pages(self.pages)
+        empty = ClusterConfig((), private, has_keys=self._has_keys, is_served=self.is_served)
+        return empty.with_pages(self.pages)
 
     def changed(self, **indexes: object) -> "ClusterConfig":
         """Return a copy with other indexes, such as `passwords`, for the review of a change."""
@@ -362,6 +367,16 @@ class ClusterConfig:
     @cached_property
     def has_private(self) -> bool:
         return bool(self.private or self.withheld) or any(it.public is False for it in self.buckets.values())
+
+    @property
+    def is_blank(self) -> bool:
+        """True if no domain or bucket has ever been stored, so that no address needs a mark."""
+        return not (self._by_type.get(Domain) or self._by_type.get(Bucket))
+
+    @property
+    def withholds(self) -> bool:
+        """False if gateways still serve guarded and hidden files as 0.8.0 did. See `dws.config.upgrade`."""
+        return not self.is_served or WITHHOLDING_PAGE in self.pages or self.is_blank
 
     def withheld_by(self, name: str) -> str:
         """Return the page of an unreadable record that could cover a page or folder, or ""."""

@@ -15,11 +15,13 @@ import requests
 import dws
 from dws.tenancy.records import LifecycleRule, Rule, page_of
 from dws.tenancy.records.marks import mark_in
+from dws.tenancy.records.withholding import WITHHOLDING_PAGE
 from tests.host.load import Load
 from tests.releases.history import PREVIOUS, PREVIOUS_VERSION, extract
 from tests.releases.proxy_scene import configure, upstreams, wrong_responses
 from tests.support.launcher.commands import finish
 from tests.support.launcher.hosts import HTTP_PORT, Host
+from tests.support.ports import free_port
 from tests.support.waiting import WITHIN_S, until
 from tests.web.console.api_client import Api
 
@@ -171,4 +173,83 @@ def test_every_kind_of_proxy_answers_the_same_throughout_the_upgrade(hosts, prev
             running = [] if host is pinned else [it for it in members if it is not host]
             restart(host, {}, partial(check, running))
             check(members)
+    assert "Traceback" not in hosts.output
+
+
+SECOND_WAYS = """
+name = "ways"
+[buckets.docs]
+public = true
+[domains."intranet.test"]
+site = "/docs"
+rules = [{ path = "/staff/*", allow = ["10.0.0.0/8"] }]
+[domains."help.test"]
+site = "/docs"
+[domains."shop.test"]
+site = "/shop"
+[domains."drafts.test"]
+site = "/shop/drafts"
+[domains."app.test"]
+rules = [{ path = "/admin/*", block = true }, { proxy = ["UPSTREAM"] }]
+[domains."api.test"]
+rules = [{ proxy = ["UPSTREAM"] }]
+"""
+STORED = {
+    "/docs/staff/pay.txt": b"pay", "/docs/.plan": b"plan", "/shop/drafts/a.txt": b"draft",
+    "/shop/404.html": b"no", "/shop/_redirects": b"/drafts/* /404.html 404!\n",
+}  # fmt: skip
+
+
+@pytest.mark.timeout(900)
+def test_second_ways_stay_open_until_their_owner_decides(hosts, previous, old_dws, tmp_path):
+    host, file = hosts.new(), tmp_path / "ways.toml"
+    host.variables = DEFAULTS | previous
+    host.start()
+    file.write_text(SECOND_WAYS.replace("UPSTREAM", f"127.0.0.1:{free_port()}"))
+    assert old_dws(host, "apply", file, "--allow-public").returncode == 0
+    for name, content in STORED.items():
+        (source := tmp_path / name[1:]).parent.mkdir(parents=True, exist_ok=True)
+        source.write_bytes(content)
+    for folder in ("docs", "shop"):
+        words = "put", tmp_path / folder, "--to", f"/{folder}", "--include-hidden", "--allow-public"
+        assert old_dws(host, *words).returncode == 0
+
+    def statuses() -> list[int]:
+        urls = [
+            ("help.test", "/staff/pay.txt"),
+            (host.address, "/docs/staff/pay.txt"),
+            ("drafts.test", "/a.txt"),
+        ]
+        return [
+            get(host.url + path, host=name).status_code for name, path in (*urls, ("help.test", "/.plan"))
+        ]
+
+    def findings() -> set[tuple[str, str]]:
+        found = json.loads(host.command("doctor", "--json", check=False).stdout)
+        return {(it["code"], it["where"]) for it in found["problems"] + found["notices"]}
+
+    assert statuses() == [200] * 4
+    assert {("withholding-pending", "cluster"), ("hidden-withheld", "cluster")} <= findings()
+    assert host.stop() == 0
+    host.variables = DEFAULTS
+    host.start()
+    until(lambda: statuses()[-1] == 404, "hidden files are withheld")
+    assert statuses() == [200, 200, 200, 404]
+    marks = ["/docs/staff/", "api.test/admin", "drafts.test", "help.test/staff"]
+    assert {where for code, where in findings() if code == "mark-unconfirmed"} == set(marks)
+
+    with host.client(timeout_s=WITHIN_S) as client:
+        assert dws.apply(client, file).changes == ()
+        file.write_text(file.read_text().replace('/drafts"\n', '/drafts"\nrules = [{ public = true }]\n'))
+        dws.apply(client, file)
+        host.command("mark", "rm", "help.test/staff")
+        host.command("mark", "add", "/docs/staff/")
+        with pytest.raises(dws.Unsafe, match=r"api\.test/admin"):
+            client.remove_mark("api.test/admin")
+        assert client.marks() == {"/docs/staff/": True, "api.test/admin": False, "drafts.test": True}
+        client.remove([WITHHOLDING_PAGE], with_config=True)
+        assert statuses() == [404, 200, 200, 404]
+        client.add_mark("help.test/.plan")
+        assert statuses() == [404, 200, 200, 200]
+        assert "upgrade" in [it.action for it in client.audit_log()]
     assert "Traceback" not in hosts.output

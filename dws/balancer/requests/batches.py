@@ -74,6 +74,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import SYSTEM, kind_of
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
+from dws.tenancy.records.withholding import WITHHOLDING_PAGE
 
 #: The maximum number of ids of failed batches kept in memory. The oldest are dropped first.
 _REFUSED_MAX: Final = 100_000
@@ -291,7 +292,10 @@ class Batches:
         if isinstance(request, Remove):
             for name in dict.fromkeys(page.name for page in pages):
                 # A program that removes every listed page must succeed, and must not make buckets public.
-                if not request.with_config and (kind_of(name) in SYSTEM or self._guards(name, conditions)):
+                is_kept = not request.with_config and (
+                    kind_of(name) in SYSTEM or self._guards(name, conditions)
+                )
+                if is_kept or name == WITHHOLDING_PAGE:
                     batch.names.append(name)
                 else:
                     batch.removes.append(name)

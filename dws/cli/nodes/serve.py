@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Final
@@ -44,7 +45,7 @@ from dws.web.certificates.settings import HttpsSettings
 if TYPE_CHECKING:
     from dws.nodes.recording import RecordSettings
 
-_DEFAULTS_TRIES: Final = 600
+_DEFAULTS_PAUSE_MAX_S: Final = 10
 #: The read end of a pipe that the parent process holds open. The node exits when the pipe closes.
 _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=True)
 #: The parameters of an internal command that runs a node's child process.
@@ -153,9 +154,9 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
 
     # By default, malloc gives each disk-reading thread its own heap, and each heap retains freed memory.
     limit_heaps(2)
-    if values["keys"] and lifeline is None:
+    if lifeline is None:
         # Without a parent, which is a host's agent or `dws cluster run`, no other process would do this.
-        Thread(target=_store_root_defaults, args=(values["balancer"], values["keys"]), daemon=True).start()
+        Thread(target=_store_defaults, args=(values["balancer"], values["keys"]), daemon=True).start()
     http = build(HttpSettings, values, port=values["http_port"])
     with _naming_failed_disk(values["data"]):
         return run(build(WebServerSettings, values, http=http, record=record))
@@ -503,20 +504,23 @@ def _warn_if_unreachable(https: HttpsSettings, bind: str) -> None:
         logging.getLogger("dws.https").warning(text, bind)
 
 
-def _store_root_defaults(balancer: str, keys: Path) -> None:
-    """Store the defaults of `/` as soon as the cluster accepts writes. Doctor reports if it never does."""
+def _store_defaults(balancer: str, keys: Path | None) -> None:
+    """Store the defaults of `/`, and start withholding files. Doctor reports for as long as either waits."""
     from dws.auth.keys import admin_key
+    from dws.config.upgrade import start_withholding
     from dws.sdk.client import connect
     from dws.sdk.root_defaults import is_settled, store_root_defaults
 
-    for attempt in range(_DEFAULTS_TRIES):
+    # The last node may be upgraded weeks after this one, so only the pause has a limit.
+    for attempt in count(1):
         try:
-            with connect(balancer, key=admin_key(keys)) as client:
-                if is_settled(client.internal.run(store_root_defaults)):
+            with connect(balancer, key=admin_key(keys) if keys else None) as client:
+                has_defaults = not keys or is_settled(client.internal.run(store_root_defaults))
+                if client.internal.run(start_withholding) and has_defaults:
                     return
         except DwsError as error:
-            logging.getLogger("dws.webserver").debug("cannot store the defaults of / yet: %s", error)
-        time.sleep(min(attempt + 1, 60))
+            logging.getLogger("dws.webserver").debug("cannot store the cluster's defaults yet: %s", error)
+        time.sleep(min(attempt, _DEFAULTS_PAUSE_MAX_S))
 
 
 def _tie_to_parent(lifeline: int | None) -> None:

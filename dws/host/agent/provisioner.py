@@ -1,5 +1,7 @@
 """Applies the root key, the buckets and the defaults of `/` from a host's settings, once per start.
 
+It also starts the withholding of files once all hosts are upgraded.
+
 Every write is conditional. If several hosts start together, one succeeds and the others find nothing to do.
 """
 
@@ -12,6 +14,7 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.config.upgrade import start_withholding
 from dws.errors import IntegrityError
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
@@ -77,15 +80,16 @@ class Provisioner:
 
     def step(self, client: Client) -> float | None:
         """Make one attempt. Return the pause before the next one, or None if nothing is left to do."""
-        has_defaults = False
+        is_complete = False
         with self._failures.attempt():
             has_defaults = self._apply_defaults(client)
             if not self._is_applied:
                 self._apply(client)
                 self._is_applied = True
+            is_complete = client.internal.run(start_withholding) and has_defaults
         if not self._is_applied:
             return _RETRY_S
-        return None if has_defaults else _LATER_S
+        return None if is_complete else _LATER_S
 
     def _apply_defaults(self, client: Client) -> bool:
         """Store the defaults of `/`. Return False if they must wait for an upgrade or a recovery."""

@@ -35,7 +35,7 @@ class ConfigWatch:
     """The source of one process's ClusterConfig. Use it only on the event loop's thread."""
 
     def __init__(self, calls: LeaderCalls, balancer: str, lookups: LookupBatcher, *, has_keys: bool) -> None:
-        self.config = ClusterConfig(has_keys=has_keys)
+        self.config = ClusterConfig(has_keys=has_keys, is_served=True)
         """The last known configuration."""
         self.generation = 0
         """A number that increases whenever `config` changes. It is 0 until the balancer has been heard."""

@@ -145,7 +145,8 @@ class HostState:
         self._max_age_s = roster.last_known_s
         private = map(normalize_prefix, filter(None, roster.settings.get(PRIVATE, "").split(",")))
         records = [it for it in catalog.settings if kind_of(it.name) is Kind.CONFIG]
-        self.config = ClusterConfig(records, {*private, *self._link.calls.directory.private}, has_keys=True)
+        closed = {*private, *self._link.calls.directory.private}
+        self.config = ClusterConfig(records, closed, has_keys=True, is_served=True)
         reservations = (it.name for it in catalog.settings if kind_of(it.name) is Kind.MARKER)
         self.app_prefixes = frozenset(map(reserved_app_prefix, reservations))
         self._catalog, self._next_expiry = catalog, inf

@@ -1,0 +1,61 @@
+"""The `dws doctor` rules for marks, and for what addresses withhold. See docs/guides/who-can-read.md."""
+
+from collections.abc import Iterable, Iterator
+
+from dws.access.hidden_files import is_hidden, is_named
+from dws.doctor.rules.findings import Finding, notice, problem
+from dws.primitives.plurals import names_text
+from dws.primitives.printable import shell_word
+from dws.protocol.messages import Record
+from dws.routing.readers import Readers
+from dws.routing.withholding import HIDDEN_FILE
+
+
+def not_started(reason: str) -> Finding:
+    text = "addresses without a guard still serve hidden files, and files that are guarded elsewhere"
+    remedy = reason or "that ends within a minute; if it does not, read the log of a host"
+    return notice("withholding-pending", "cluster", text, remedy)
+
+
+def unconfirmed_mark(address: str, file: str) -> Finding:
+    """Return the finding for a mark of the upgrade. `file` declares its domain or bucket, or is ""."""
+    text = "anyone can read here what a guard covers at another address; the upgrade has kept this open"
+    in_file = f", or write the mark in the file {file}" if file else ""
+    remedy = (
+        f"if that is meant, run `dws mark add {shell_word(address)}`{in_file}; otherwise give the address a"
+        f" guard, or run `dws mark rm {shell_word(address)}`"
+    )
+    return problem("mark-unconfirmed", address, text, remedy)
+
+
+def second_way(address: str, reason: str, *, is_upstream: bool) -> Finding:
+    """Return the finding for an address that has neither a guard nor a mark for what is guarded elsewhere."""
+    remedy = f"give it a guard; if it is meant for everyone, run `dws mark add {shell_word(address)}`"
+    if is_upstream:
+        return problem("upstream-open", address, f"anyone can reach this path, although {reason}", remedy)
+    return notice("guarded-withheld", address, f"visitors get no files here, because {reason}", remedy)
+
+
+def unnamed_files(records: Iterable[Record]) -> list[str]:
+    """Return the hidden files among some stored ones that no owner has published by a flag."""
+    return [it.name for it in records if is_hidden(it.name) and not is_named(it)]
+
+
+def hidden_file_findings(readers: Readers, names: Iterable[str]) -> Iterator[Finding]:
+    """Yield a notice for those of the `unnamed_files` that visitors would get if they were not hidden."""
+    ways = {name: readers.ways(name, is_named=False) for name in names}
+    addresses = {
+        name: it.host + it.path
+        for name in ways
+        for it in ways[name]
+        if it.withheld == HIDDEN_FILE and not it.is_private
+    }
+    if addresses:
+        text = (
+            f"visitors do not get these hidden files or credentials: {names_text(list(addresses), limit=20)}"
+        )
+        remedy = (
+            "if one is meant for visitors, upload it again with --include-hidden, or mark it or its hidden"
+            f" folder, as with `dws mark add {shell_word(min(addresses.values()))}`; otherwise do nothing"
+        )
+        yield notice("hidden-withheld", "cluster", text, remedy)
