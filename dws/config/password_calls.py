@@ -6,6 +6,8 @@ from dws.config.change import Change, removed
 from dws.config.changing import change, read_world
 from dws.errors import BadRequest, NotConfigured
 from dws.hazards import Consent
+from dws.routing.password_scopes import with_addresses
+from dws.routing.survey import Survey
 from dws.sdk.calls import ClientCalls
 from dws.sdk.password_review import meant_prefix
 from dws.tenancy import passwords
@@ -48,11 +50,13 @@ class PasswordCalls(ClientCalls):
             passwords.checked_password(password)
         wanted = Change.to(config, record, secret=password)
         consent = Consent.of(allow_public=allow_public, allow_losses=allow_losses)
-        return PasswordInfo.of((await change(self, world, [wanted], by, consent)).stored(wanted), config)
+        stored = (await change(self, world, [wanted], by, consent)).stored(wanted)
+        return with_addresses(Survey(config.with_records(stored)), PasswordInfo.of(stored))
 
     async def passwords(self) -> list[PasswordInfo]:
         """Return the users of all protected prefixes. Their passwords cannot be retrieved."""
-        return passwords.password_infos(await self.internal.config())
+        survey = Survey(config := await self.internal.config())
+        return [with_addresses(survey, it) for it in passwords.password_infos(config)]
 
     async def remove_password(
         self, prefix: str, user: str | None = None, *, previews: bool = False, by: str = "",
@@ -80,4 +84,4 @@ class PasswordCalls(ClientCalls):
         changes = [Change.to(config, it, is_reviewed=user is None) for it in records]
         consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)
         await change(self, world, changes, by, consent)
-        return ended
+        return [with_addresses(Survey(config), it) for it in ended]

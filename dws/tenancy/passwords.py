@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dws.errors import BadRequest
 from dws.protocol.names import check_path
-from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT, Domain, SitePassword
 from dws.tenancy.records.proxies import DOMAIN_SCOPES, domain_scope
 from dws.tenancy.validation import checked_prefixes
@@ -37,7 +37,8 @@ class PasswordInfo(Struct, frozen=True, order=True):
     """A user who has a password for a prefix, or with `previews` only for its previews.
 
     The prefix is a folder such as `/shop/`, or `git.example.org/admin/` on a domain that has only proxies.
-    `urls` has the addresses that it covers on the cluster's domains, such as `shop.example.org/admin/`.
+    `urls` has the addresses on the cluster's domains that ask for it, such as `shop.example.org/admin/`.
+    `exempt` has the paths below the prefix that a rule exempts, such as `shop.example.org/admin/hook/*`.
     """
 
     prefix: str
@@ -45,27 +46,17 @@ class PasswordInfo(Struct, frozen=True, order=True):
     previews: bool
     set_at: float
     urls: tuple[str, ...] = ()
+    exempt: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, record: SitePassword, config: ClusterConfig | None = None) -> "PasswordInfo":
-        urls = _addresses(config, record.prefix) if config and not record.previews else ()
-        return cls(shown_prefix(record.prefix), record.user, record.previews, record.set_at, urls)
+    def of(cls, record: SitePassword) -> "PasswordInfo":
+        return cls(shown_prefix(record.prefix), record.user, record.previews, record.set_at)
 
 
 def password_infos(config: ClusterConfig) -> list[PasswordInfo]:
-    """Return all site passwords, sorted by prefix and user."""
+    """Return all site passwords, sorted by prefix and user, without their addresses."""
     records = (it for each in config.passwords.values() for it in each.users.values())
-    return sorted(PasswordInfo.of(it, config) for it in records)
-
-
-def _addresses(config: ClusterConfig, prefix: str) -> tuple[str, ...]:
-    domains: Iterable[Domain] = config.domains.values()
-    if prefix != ROOT and is_folder_prefix(prefix):
-        domains = (it for top in (top_folder(prefix), "") for it in config.domains_by_folder.get(top, ()))
-    else:
-        domains = (it for it in domains if it.is_for_proxies or (it.prefix and prefix == ROOT))
-    roots = ((it.host, password_prefix(it, "")) for it in domains)
-    return tuple(sorted(f"{host}/{prefix[len(root) :]}" for host, root in roots if overlap(prefix, root)))
+    return sorted(PasswordInfo.of(it) for it in records)
 
 
 def password_prefix(domain: Domain, path: str) -> str:

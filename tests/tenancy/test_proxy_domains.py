@@ -1,6 +1,5 @@
 """Proxies share domains with sites and passwords, and take none of them silently."""
 
-
 import pytest
 
 from dws.errors import BadName, Refused
@@ -97,16 +96,6 @@ def test_passwords_of_a_domain_cannot_be_named_as_a_folder():
 def test_name_of_both_a_folder_and_an_address_is_refused():
     with pytest.raises(BadName, match=r"write /dotted.test/public/ or https://dotted.test/public"):
         proxies.resolved_prefix(CONFIG, "dotted.test/public")
-
-
-@pytest.mark.parametrize(("prefix", "urls"), [
-    ("/shop/a/b/", ("inner.test/b/", "shop.test/a/b/")), ("/shop/", ("inner.test/", "shop.test/")),
-    ("/", ("git.test/", "inner.test/", "shop.test/")), (domain_scope("git.test", "/a"), ("git.test/a/",)),
-    ("/shopping/", ()), (domain_scope("shop.test"), ()),
-])  # fmt: skip
-def test_password_lists_the_addresses_that_it_covers(prefix, urls):
-    config = config_of(GIT, SHOP, Domain("inner.test", "/shop/a/"), SitePassword(prefix, "ann"))
-    assert [it.urls for it in password_infos(config)] == [urls]
 
 
 def test_slip_of_the_hand_is_a_typo_but_a_series_of_names_is_not():

@@ -11,9 +11,11 @@ from dws.cli.help_layout import examples
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.config.review import new_hash
+from dws.routing.password_scopes import rule_passwords
+from dws.routing.survey import Survey
 from dws.sdk.password_review import covers_anything
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
+from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, shown_prefix
 from dws.tenancy.proxies import check_target, covers_proxy, resolved_prefix
 from dws.tenancy.records import DOMAINS
 from dws.tenancy.records.views import default_view
@@ -74,7 +76,7 @@ def set_(
         is_used = client.internal.run(covers_anything, config, prefix)
     session.print_json(default_view(info))
     output.say(output.printable(f"set the password of {user}; visitors need a password for {_scope(info)}"))
-    for url in info.urls:
+    for url in (*info.urls, *(f"except {it}, which a rule exempts" for it in info.exempt)):
         output.say(output.printable(f"  {url}"))
     if is_proxied := covers_proxy(config, prefix):
         output.say("an application behind it cannot use the Authorization header, as Git and many APIs do")
@@ -107,9 +109,13 @@ def _read_password(prompt: str) -> str:
 @password.command(epilog="\b\nExamples:\n  dws password ls\n")
 @client_command
 def ls(session: Session, /) -> None:
-    """List the protected prefixes, their users, and the addresses that they cover."""
+    """List the protected prefixes, their users, and the addresses that they cover.
+
+    The list includes the passwords of domains' rules, but not those in _headers files.
+    """
     with session.client() as client:
-        infos = password_infos(config := client.internal.config())
+        config = client.internal.config()
+        infos = [*client.passwords(), *rule_passwords(Survey(config))]
     rows = ((it.prefix, it.user, _effect(config, it)) for it in infos)
     empty = "there are no passwords; add one with `dws password set PREFIX USER`"
     session.print_list(map(default_view, infos), ("PREFIX", "USER", "PROTECTS"), rows, empty)
@@ -150,6 +156,10 @@ def rm(
 
 
 def _effect(config: ClusterConfig, info: PasswordInfo) -> str:
+    if info.exempt:
+        return f"{' '.join(info.urls) or 'no domain'}, except {' '.join(info.exempt)}"
+    if not (info.urls or info.set_at):
+        return "only the requests that the rule matches"
     if not (is_folder_prefix(info.prefix) or info.urls):
         return "only future proxies of that domain"
     if config.buckets.get(top_folder(info.prefix), DEFAULTS).removed_at > info.set_at:

@@ -22,16 +22,19 @@ from dws.protocol.urls import VERSIONS, normalize_path
 from dws.routing import actions
 from dws.routing.guards import Block, Guard, Token, guards_of
 from dws.routing.matcher import Match, match
+from dws.routing.password_scopes import with_addresses
 from dws.routing.proxies import actions_of, preceded_rule, proxies_of
 from dws.routing.rules import AddressList, Login, RateLimit
+from dws.routing.survey import Survey
 from dws.routing.table import Backend, RouteTable, compile_table
+from dws.routing.withholding import marks_at
 from dws.sdk.async_client import connect_async
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.tenancy.config import ClusterConfig, PasswordSetting
-from dws.tenancy.passwords import shown_prefix
+from dws.tenancy.passwords import PasswordInfo, shown_prefix
 from dws.tenancy.proxies import describe_options
 from dws.tenancy.records import Domain, Proxy, Rule, page_of
 from dws.tenancy.records.domains import shown_conditions
@@ -44,10 +47,11 @@ from dws.web.sites.static.routes import RouteKey
 from dws.web.sites.static.site_reader import SiteReader
 
 _CACHE_BYTES: Final = 64 * MIB
+_MARK_TEXT: Final = "serve this even if a guard covers it at another address"
 
 
 class Step(NamedTuple):
-    """A guard, a change of headers or the action of a request, and where it was set."""
+    """A guard, a mark, the withholding of a file, a change of headers or an action, and its source."""
 
     kind: str
     text: str
@@ -91,7 +95,7 @@ async def explain(session: Session, address: str, method: str, headers: Sequence
 
     folder = session.settings.get("sites").get(host)
     async with connect_async(session.address, **session.client_options()) as client:
-        config, status = await client.internal.config(), await client.status()
+        config, status = (await client.internal.config()).changed(is_served=True), await client.status()
         host = _routed_host(config, status, host, port, is_site=folder is not None)
         reserved, answers = await client.internal.app_paths(""), []
         link = cast(ClusterLink, _Link(cast(LoopRunner, client.internal.runner), session.address))
@@ -111,7 +115,7 @@ async def explain(session: Session, address: str, method: str, headers: Sequence
             found = await reader.answer(match(table, key, listings=listings))
             if isinstance(found.action, actions.ReleaseData):
                 raise _unknown("it may be the link to a preview; see `dws releases`")
-            answers.append(_steps(found, table))
+            answers.append(_steps(found, table, path))
             if [it.text for it in answers[-1]] != [it.text for it in answers[0]]:
                 cause = "--listings" if listings else "how long its app has been down"
                 raise _unknown(f"the gateway's answer depends on {cause}")
@@ -136,6 +140,8 @@ def _guard_rows(table: RouteTable, domain: Domain) -> Iterator[Row]:
     for each in table.rules.all:
         for guard in guards_of(each):
             yield _rule_row(config, domain, each.index, "guard", _guard_text(guard))
+        if each.rule.public:
+            yield _rule_row(config, domain, each.index, "mark", _MARK_TEXT)
         if each.rule.no_password:
             yield _rule_row(config, domain, each.index, "guard", "require no password")
     inner = (config.passwords[it] for it in sorted(config.passwords) if it[0].startswith(root) and not it[1])
@@ -144,7 +150,10 @@ def _guard_rows(table: RouteTable, domain: Domain) -> Iterator[Row]:
         files = {config.declared_by(page_of(it)) for it in setting.users.values()}
         command = f"dws password set {shell_word(shown_prefix(setting.prefix))}"
         source = ", ".join(f"the file {it}" if it else command for it in sorted(files))
-        yield Row("guard", f"/{setting.prefix[len(root) :]}*", _guard_text(Password(setting, "")), source)
+        info = with_addresses(Survey(config), PasswordInfo(shown_prefix(setting.prefix), "", False, 0.0))
+        exempt = (it.removeprefix(domain.host) for it in info.exempt if it.startswith(f"{domain.host}/"))
+        matches = " except ".join([f"/{setting.prefix[len(root) :]}*", *exempt])
+        yield Row("guard", matches, _guard_text(Password(setting, "")), source)
     for index, rule in enumerate(domain.rules):
         if rule.has_headers:
             yield _rule_row(config, domain, index, "headers", _headers_text(rule))
@@ -230,8 +239,14 @@ def _unknown(reason: str) -> BadRequest:
     return BadRequest(f"cannot tell what this request gets, because {reason}")
 
 
-def _steps(found: Match, table: RouteTable) -> list[Step]:
+def _steps(found: Match, table: RouteTable, path: str) -> list[Step]:
     steps = [Step("guard", _guard_text(it), it.source) for it in found.guards]
+    name = found.action.name if isinstance(found.action, actions.File) else table.root + path
+    steps += [
+        Step("mark", _MARK_TEXT, f"the mark of {table.host}{it.removeprefix(table.root)}")
+        for it in marks_at(table, name)
+    ]
+    steps += [Step("withheld", "withhold the file", found.withheld)] if found.withheld else []
     steps += [Step("headers", _headers_text(it.rule), it.source) for it in found.header_rules]
     return [*steps, Step("action", _action_text(found.action, table), found.action.source)]
 

@@ -72,7 +72,10 @@ def test_default_view_shows_default_values_and_hides_nested_bytes() -> None:
 def test_password_info_has_the_same_view_as_its_record() -> None:
     record = SitePassword("/shop/", "ann", salt=b"salt", scrypt=b"hash", set_at=5.0)
     expected = {"prefix": "/shop/", "user": "ann", "previews": False, "set_at": 5.0}
-    assert view_of(record) == expected and default_view(PasswordInfo.of(record)) == expected | {"urls": ()}
+    assert view_of(record) == expected and default_view(PasswordInfo.of(record)) == expected | {
+        "urls": (),
+        "exempt": (),
+    }
 
 
 RELEASED_KEYS = {

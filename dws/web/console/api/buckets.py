@@ -12,6 +12,8 @@ from dws.access.visibility import is_listable, patterns_in, published_at, visibi
 from dws.bulk.removal.plan import RemovalPlan, Target, basic_actions, hosts_in
 from dws.bulk.removal.stages import apps_in, carry_out, may_have_sites, survey
 from dws.protocol.names import OBJECTS, Kind, folders_above
+from dws.protocol.urls import name_of
+from dws.routing.readers import Readers
 from dws.sdk.config_calls import BucketInfo, bucket_infos
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import folder_of, history_of
@@ -100,9 +102,9 @@ def _folders_above_passwords(config: ClusterConfig) -> set[str]:
 
 
 def password_for(call: Call, name: str) -> str | None:
-    """Return the folder whose password setting covers a file or folder."""
-    setting = setting_for(call.caller.config, name)
-    return setting.prefix if setting else None
+    """Return the folder whose password setting covers a file or folder, unless a rule exempts that."""
+    setting = setting_for(config := call.caller.config, name)
+    return setting.prefix if setting and not Readers(config).is_open(name_of(name)) else None
 
 
 async def _granted_document(call: Call, folder: str) -> Document:

@@ -5,6 +5,7 @@ from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import Final
 
+from dws.access.hidden_files import is_named
 from dws.access.policy import Action
 from dws.bulk.executor import committed_batches
 from dws.bulk.moves.plan import plan_move
@@ -139,11 +140,12 @@ async def describe_file(call: Call, query: Source) -> Document:
     metadata = dict(file.record.extra) if file.record else {}
     if not call.caller.has_right(Right.GET_TAGS, name):
         metadata.pop(TAGS, None)
+    is_published = not file.record or is_named(file.record)
     return _entry_document(file) | {
         "metadata": metadata,
         "is_live": is_live,
         "password_for": password_for(call, name),
-        "public_url": await public_url(call, name) if is_live else None,
+        "public_url": await public_url(call, name, is_named=is_published) if is_live else None,
         **(shown(active.fact) if active and is_live else {}),
     }
 

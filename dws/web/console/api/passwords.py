@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from dws.access.path_patterns import Pattern
 from dws.access.policy import Action
 from dws.errors import BadName
+from dws.routing.password_scopes import with_addresses
+from dws.routing.survey import Survey
 from dws.tenancy.passwords import (
     PasswordInfo,
     checked_prefix,
@@ -45,6 +47,7 @@ async def list_passwords(call: Call, query: Folder) -> Document:
     if not (is_domain := _is_address(caller, path)):
         caller.check_folder(path, Action.DEPLOY if caller.may(Action.DEPLOY, path) else Action.LIST)
     found: list[Document] = []
+    survey = Survey(caller.config)
     withheld: set[tuple[str, bool]] = set()
     for it in password_infos(caller.config):
         if not (it.prefix.startswith(path) or path.startswith(it.prefix) or it.prefix == ROOT):
@@ -53,10 +56,10 @@ async def list_passwords(call: Call, query: Folder) -> Document:
         if caller.may(Action.CHANGE_PASSWORD, it.prefix):
             stored = it.prefix if is_folder_prefix(it.prefix) else DOMAIN_SCOPES + it.prefix
             declaration = caller.declaration(SitePassword(stored, it.user, it.previews))
-            found.append(_document(it) | declaration | shown(_fact(caller, stored)))
+            found.append(_document(with_addresses(survey, it)) | declaration | shown(_fact(caller, stored)))
         elif (it.prefix, it.previews) not in withheld:
             withheld.add((it.prefix, it.previews))
-            found.append(_document(it) | {"user": None, "set_at": None, "urls": []})
+            found.append(_document(it) | {"user": None, "set_at": None})
     may_change = caller.may(Action.CHANGE_PASSWORD, path)
     folder = None if is_domain else folder_document(call, path)
     seen = shown(_fact(caller, DOMAIN_SCOPES + path if is_domain else path)) if may_change else {}

@@ -15,11 +15,11 @@ from dws.deploy.domains import at_gateway, url_on_domain
 from dws.deploy.site import Activation, ReleaseInfo, Site
 from dws.errors import BadRequest, IntegrityError, NotFound, Refused
 from dws.primitives.plurals import counted
-from dws.protocol.names import SITE_DEPTH_MAX, folders_above, name_error, reservation_name, site_of
+from dws.protocol.names import SITE_DEPTH_MAX, name_error, site_of
 from dws.protocol.releases import PREVIEW, read_state, state_name
 from dws.protocol.traffic import INTERVAL_S
-from dws.protocol.urls import is_rules_file
 from dws.routing.proxies import proxies_of
+from dws.routing.readers import Readers
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.publication import domain_hazards, files_published_by
 from dws.sdk.site_calls import SiteInfo, sites_in
@@ -369,12 +369,11 @@ async def has_releases(client: AsyncClient, folder: str) -> bool:
     return not name_error(state) and any(await client.stat([state]))
 
 
-async def public_url(call: Call, name: str) -> str | None:
-    """Return the URL at which a name is served without a key, on its innermost domain if it has one."""
+async def public_url(call: Call, name: str, *, is_named: bool) -> str | None:
+    """Return the URL at which a file is served without a key, on its innermost domain if it has one."""
     config = call.caller.config
-    named = (config.domains[host] for host in published_at(config, name) if not host.startswith("*."))
-    domains = sorted((it for it in named if name.startswith(it.prefix)), key=lambda it: -len(it.prefix))
-    if is_rules_file(name) or not (domains or visibility(config, name).is_open):
-        return None
-    app_markers = (it for it in map(reservation_name, folders_above(name)) if not name_error(it))
-    return None if any(await call.client.stat(app_markers)) else site_url(call, domains, quote(name))
+    readers = Readers(config, apps=await call.client.internal.app_paths(""))
+    ways = (it for it in readers.ways(name, is_named=is_named) if not (it.is_private or it.withheld))
+    hosts = {it.host for it in ways if not it.host.startswith("*.")}
+    domains = (config.domains[it] for it in sorted(hosts & config.domains.keys()))
+    return site_url(call, sorted(domains, key=lambda it: -len(it.prefix)), quote(name)) if hosts else None

@@ -18,7 +18,7 @@ export function passwordsCard(path, {isSite = false, isProxy = false}) {
   const list = loader(() => get("passwords", {path}), ({passwords, rules, folder, seen, may_change: mayChange}) => {
     fill(controls, mayChange && button("Set password", () => setDialog(path, passwords, {seen, isSite, isProxy, isPrivate: !isProxy && !hasVisitors(folder)})));
     const row = each => [
-      [text(each.previews ? `${each.path} (only previews)` : each.path), each.urls.map(url => sub(url)), declared(each)],
+      [text(each.previews ? `${each.path} (only previews)` : each.path), each.urls.map(url => sub(url)), each.exempt.map(url => sub(`except ${url}`)), declared(each)],
       text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
       each.user && actions(button("Remove", () => removeDialog(each), "quiet red", `the password of ${each.user} for ${scopeOf(each)}`)),
     ];
