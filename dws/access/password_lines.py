@@ -71,6 +71,13 @@ def sample_names(files: PasswordFiles) -> set[str]:
     return {guarded_prefix(name) + path[1:] for name, data in rules for path in ("/*", *sample_paths(data))}
 
 
+def password_layout(files: PasswordFiles) -> list[tuple[str, str, bool]]:
+    """Return the file and path of each password rule, and whether it is an exemption, in their order."""
+    rules = sorted(as_headers({name: data for name, data in files.items() if is_password_file(name)}).items())
+    lines = ((name, it) for name, data in rules for it in _lines(decode_text(data)) if it.sample)
+    return [(name, it.pattern, "!" in it.text.partition(":")[0]) for name, it in lines]
+
+
 def changed_passwords(
     before: PasswordFiles, after: PasswordFiles, names: Iterable[str] = ()
 ) -> Iterator[tuple[str, AuthRule, AuthRule | None]]:

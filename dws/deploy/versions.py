@@ -4,14 +4,15 @@ A version is named by its release's manifest. An empty manifest stands for the s
 serves a folder of an outer site's release, or else its ordinary pages.
 """
 
+import re
 import secrets
-from collections.abc import AsyncIterator, Callable, Container, Mapping
+from collections.abc import AsyncIterator, Callable, Container, Iterator, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
 from dws.access.basic_auth import states_above
 from dws.access.exposure import is_password_file, is_redirects_file
-from dws.access.password_lines import PasswordFiles
+from dws.access.password_lines import PasswordFiles, parsed_passwords, password_layout
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import is_opaque
 from dws.access.site_rules import FILE_MAX_BYTES, Rewrite, Rules
@@ -35,6 +36,8 @@ from dws.tenancy.records import Domain
 
 #: The errors of a version that is damaged, or too large to compare.
 UNREADABLE: Final = (IntegrityError, NotFound, OverBound, Unavailable)
+#: A wildcard, a placeholder, or a letter that has another Unicode form.
+_LITERAL_END: Final = re.compile(r"[*:]|.?[^ -~]")
 _INNER_DOMAINS_MAX: Final = 100
 _HEADERS_FILES_MAX: Final = 1_000
 _HEADERS_MAX_BYTES: Final = 4 * MIB
@@ -46,6 +49,18 @@ class Loss(NamedTuple):
     path: str
     had_password: bool
     is_open: bool
+
+
+def changed_guards(old: PasswordFiles, new: PasswordFiles) -> Iterator[str]:
+    """Yield name patterns that cover all files whose guard may end if rule files replace the `old` ones."""
+    has_same_paths = password_layout(old) == password_layout(new)
+    for name, passwords in parsed_passwords(old).items():
+        if not has_same_paths or any(it.error for it in passwords.folders.values()):
+            yield from (name.rpartition("/")[0] + it for it in passwords.folders)
+    for name in (it for it in old if is_redirects_file(it) and old[it] != new.get(it)):
+        rules = Rules.parse(old[name])
+        forced = (it for origin, it in rules.denials if rules.forced_target(it, "", origin))
+        yield from (name.rpartition("/")[0] + it for it in forced)
 
 
 class SiteVersions:
@@ -68,20 +83,23 @@ class SiteVersions:
 
     async def losses(self, old: bytes, new: bytes, old_paths: Mapping[str, str]) -> AsyncIterator[Loss]:
         """Yield what loses its guard if one version replaces another. `old_paths` has the renamed files."""
-        site, before, after = self.site, await self._readers(old), await self._readers(new)
-        # All other files keep their names and their guards, so the matcher is not asked about them.
-        may_lose_rules = before.files != after.files and bool(before.password_rules or before.denials)
-        if not (may_lose_rules or old_paths):
+        site, old_files, new_files = self.site, await self.rule_files(old), await self.rule_files(new)
+        if old_files == new_files and not old_paths:
             return
-        async for path in self.paths(new):
-            name = site + path
-            for origin in filter(None, (old_paths.get(path), path if may_lose_rules else "")):
-                if lost_guard(before, after, site + origin, name):
-                    yield Loss(
-                        origin if old else path, bool(before.passwords(site + origin)), after.is_open(name)
-                    )
-                    break
-        for name in {*before.examples(f"{site}/"), *after.examples(f"{site}/")} if may_lose_rules else ():
+        before, after = await self._readers(old), await self._readers(new)
+        # Other files keep their guards unless they are renamed, so the matcher is not asked about them.
+        starts = tuple(
+            _LITERAL_END.split(it.lower())[0].rstrip("/") for it in changed_guards(old_files, new_files)
+        )
+        if starts or old_paths:
+            async for path in self.paths(new):
+                name = site + path
+                if path in old_paths or name.lower().startswith(starts):
+                    origins = (site + it for it in dict.fromkeys((old_paths.get(path, path), path)))
+                    if origin := next((it for it in origins if lost_guard(before, after, it, name)), ""):
+                        shown = origin.removeprefix(site) if old else path
+                        yield Loss(shown, bool(before.passwords(origin)), after.is_open(name))
+        for name in {*before.examples(f"{site}/"), *after.examples(f"{site}/")}:
             if lost_backend_guard(before, after, name):
                 yield Loss(name.removeprefix(site), bool(before.passwords(name)), True)
 

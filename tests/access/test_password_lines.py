@@ -17,6 +17,7 @@ from dws.access.site_rules import Rules
 from dws.deploy.deploy import Contents, rearranged
 from dws.deploy.review import edit_record, edits_among
 from dws.deploy.rule_files import check_passwords_kept, joined_sections
+from dws.deploy.versions import changed_guards
 from dws.errors import BadName, BadRequest, NotFound, Refused
 from dws.sdk.inputs.file_scan import HiddenFiles, PlannedFile
 
@@ -137,3 +138,20 @@ def test_password_that_misses_its_folder_gets_the_right_path_as_advice(data: byt
 def test_mistyped_password_blocks_its_pages_and_is_not_sent(name: str, blocks: bool):
     rules = Rules.parse(headers=f"/*\n  {name}: ann:secret".encode())
     assert (bool(rules.passwords.rule_for("/a")), bool(rules.headers("/a"))) == (blocks, not blocks)
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "patterns"),
+    [
+        ("_headers", rule("/team/*"), rule("/team/*", "two") + b"/a\n  X-A: 1", []),
+        ("_headers", rule("/team/*"), rule("/team/hr/*"), ["/s/team"]),
+        ("_headers", rule("/*"), rule("/*") + b"/a\n  ! Basic-Auth", ["/s"]),
+        ("_headers", rule("/*"), b"/*\n  ! Basic-Auth", ["/s"]),
+        ("_headers", rule("/a") + rule("/b", ""), rule("/a") + rule("/b"), ["/s/a", "/s/b"]),
+        ("_redirects", b"/a /b\n/* /404.html 404", b"", []),
+        ("_redirects", b"/team/* /no 404!", b"/team/a /team/a 200!\n/team/* /no 404!", ["/s/team/*"]),
+        ("_redirects", b"https://a.test/team/* /no 410!", b"", ["/s/team/*"]),
+    ],
+)
+def test_deploy_reviews_only_the_files_whose_guards_may_end(name, old, new, patterns):
+    assert list(changed_guards({f"/s/{name}": old}, {f"/s/{name}": new})) == patterns
