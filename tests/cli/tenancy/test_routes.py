@@ -9,6 +9,7 @@ from dws.tenancy.records import Rule
 from tests.sdk.test_password_review import LOCKED, Shop
 from tests.support.launcher.launch import launch
 from tests.support.launcher.transports import both_transports
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.slow
 @both_transports
 def test_why_names_the_guards_and_the_action_with_their_sources(shared_cluster, tmp_path):
     shop = Shop(shared_cluster, tmp_path, LOCKED | {"_redirects": b"# moved\n/old/* /members/:splat 308"})
-    shared_cluster.admin.add_proxy(shop.host, ["localhost:9"])
+    shared_cluster.admin.add_proxy(shop.host, [upstream := f"localhost:{free_port()}"])
     shared_cluster.admin.set_password(f"{shop.host}/api", "bob", "secret")
 
     def why(url, *flags):
@@ -34,7 +35,7 @@ def test_why_names_the_guards_and_the_action_with_their_sources(shared_cluster, 
     ]
     guard, action = why(f"{shop.host}/api/a")
     assert guard == ("require the password of bob", f"dws password set {shop.folder}api/")
-    assert "localhost:9" in action[0] and action[1] == f"dws proxy add {shop.host}"
+    assert upstream in action[0] and action[1] == f"dws proxy add {shop.host}"
     assert [shop.visit(it) for it in ("/", "/members/list.csv", "/api/a", "/other")] == [200, 401, 401, 503]
     assert "require an access key" in why(f"http://localhost{shop.folder}")[0][0]
 
@@ -60,14 +61,15 @@ def test_why_says_when_it_cannot_know_the_answer(tmp_path):
 
 def test_commands_know_every_proxy_of_a_domain_by_its_name(shared_cluster, tmp_path):
     shop, admin, run = Shop(shared_cluster, tmp_path), shared_cluster.admin, shared_cluster.command
+    upstream = f"localhost:{free_port()}"
     rules = [
-        Rule(path="/api/*", methods=("POST",), proxy=("localhost:9",), request_headers={"X-Key": "secret"}),
-        Rule(path="/api/*", proxy=("localhost:9/v1",), rate_limit="10/s"),
+        Rule(path="/api/*", methods=("POST",), proxy=(upstream,), request_headers={"X-Key": "secret"}),
+        Rule(path="/api/*", proxy=(f"{upstream}/v1",), rate_limit="10/s"),
         Rule(path="/old", redirect="/new", status=302),
     ]
     admin.set_domain(shop.host, rules=rules, aliases=[f"www.{shop.host}"])
     for path in ("", "/cart"):
-        admin.add_proxy(shop.host + path, ["localhost:9"])
+        admin.add_proxy(shop.host + path, [upstream])
     admin.set_password(f"{shop.host}/cart", "bob", "secret")
     second = f"{shop.host}/api#2"
 

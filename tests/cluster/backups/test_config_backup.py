@@ -33,6 +33,7 @@ from dws.sdk.client import Client
 from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import AccessKey, LifecycleRule, extra_of, page_of
+from dws.tenancy.records.withholding import WITHHOLDING_PAGE
 from tests.support.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
@@ -51,9 +52,10 @@ def client(running: NodeCluster) -> Iterator[Client]:
 
 
 def everything(client: Client, *prefixes: str) -> dict[str, int]:
-    """Return the version of each page below the prefixes, or else of all pages and both logs."""
+    """Return the version of each page below the prefixes, or else of all that can be removed."""
     prefixes = prefixes or ("/", CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
-    return {record.name: record.version for prefix in prefixes for record in client.list(prefix)}
+    records = (record for prefix in prefixes for record in client.list(prefix))
+    return {it.name: it.version for it in records if it.name != WITHHOLDING_PAGE}
 
 
 def wipe(client: Client, *prefixes: str) -> None:
@@ -210,7 +212,7 @@ def test_restore_of_a_prefix_keeps_its_bucket_private(
 
     assert dws_json(running, "restore", tmp_path, prefix)[0] == 0
     assert names(client, f"/{bucket}/") == [f"/{bucket}/a"]
-    assert names(client, CONFIG_PREFIX) == [f"{CONFIG_PREFIX}buckets/{bucket}"]
+    assert names(client, CONFIG_PREFIX) == [f"{CONFIG_PREFIX}buckets/{bucket}", WITHHOLDING_PAGE]
     assert not client.bucket(bucket).public
 
 
@@ -330,7 +332,10 @@ def test_commands_for_pages_leave_the_configuration_alone(
     client.put({f"{KEY_USE_PREFIX}ID": b"1"})
     before = everything(client, CONFIG_PREFIX, AUDIT_PREFIX, KEY_USE_PREFIX)
     assert dws(running, "ls").stdout.split() == sorted(PAGES)
-    assert dws(running, "ls", "/_dws/config").stdout.split() == [f"{CONFIG_PREFIX}buckets/shop"]
+    assert dws(running, "ls", "/_dws/config").stdout.split() == [
+        f"{CONFIG_PREFIX}buckets/shop",
+        WITHHOLDING_PAGE,
+    ]
     assert dws(running, "get", "-r", "/", "-o", tmp_path).exit_code == 0
     assert sorted(path.name for path in tmp_path.iterdir()) == ["blog", "shop"]
     assert (
