@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
 
-from dws.access.exposure import can_protect, guarded_prefix, is_served, protected_folder
+from dws.access.exposure import can_protect, guarded_prefix, is_served
 from dws.bulk.claim import BulkCalls
 from dws.bulk.review import NewGuards, Past, Review, exposure_hazards
 from dws.bulk.undo.audit import AuditTrail
@@ -13,7 +13,6 @@ from dws.bulk.undo.plan import UndoChange, change_for
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.hazards import Unsafe, exposure
 from dws.primitives.plurals import names_text
-from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
 from dws.protocol.names import FILES, is_below, site_of
 from dws.protocol.releases import (
@@ -37,7 +36,7 @@ from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.publication import StoredFile
 from dws.sdk.stored_guards import GuardReader, guards_above
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import ROOT
+from dws.tenancy.history import folder_of
 
 #: Returns the content of a file of a release, given its digest.
 ReadBlob = Callable[[bytes], Awaitable[bytes]]
@@ -110,27 +109,19 @@ class UndoGuards:
             shown = guarded_prefix(name) or name
             raise Unsafe([exposure(f"{shown} would come back unprotected, but {cause}", remedy)])
 
-    async def check_staying(self, left: Collection[str], skipped: Iterable[str]) -> None:
-        """Raise Refused if the undo takes the protection from a newer page that it does not change.
+    async def check_ended_guards(
+        self, trail: AuditTrail, left: Collection[str], skipped: Collection[str]
+    ) -> None:
+        """Raise Unsafe if pages that stay lose a guard, or a release stops hiding private or newer pages.
 
-        Such pages are those in `left`, those in the `skipped` top-level folders, and those beside the target.
+        The undo cannot bring back the pages in `left`, nor those in the `skipped` top-level folders.
         """
-        prefixes = set(map(protected_folder, self._changed))
-        await self._check_pages(left)
-        for folder in skipped if ROOT in prefixes else ():
-            async for listing in pages_of(self._client, f"/{folder}/"):
-                await self._check_pages([it.name for it in listing.records])
-        for prefix in (it for it in prefixes if not it.startswith(self._folder)):
-            request = Versions(prefix, View.CHANGED, LIST_MAX_ENTRIES, at=self._at)
-            async for reply in versions_of(self._client, request):
-                await self._check_pages([*(it.name for it in reply.versions), *(reply.forgotten or ())])
-
-    async def check_ended_guards(self, trail: AuditTrail) -> None:
-        """Raise Unsafe if pages that stay lose a guard, or if ending a release publishes private pages."""
 
         def is_harmful(found: Exposure) -> bool:
             if is_state(found.source):
-                return not trail.was_open(self._review.config, found.name, self._at)
+                name = found.name
+                may_be_newer = name in left or folder_of(name) in skipped or not name.startswith(self._folder)
+                return may_be_newer or not trail.was_open(self._review.config, name, self._at)
             # `check_restored` judges the pages that get their earlier content back.
             return found.name not in self._planned
 
@@ -170,12 +161,6 @@ class UndoGuards:
                 # Going back is how a damaged site is repaired.
                 warnings.append(f"cannot check which files {site}/ serves again: {error}")
         return warnings
-
-    async def _check_pages(self, names: Collection[str]) -> None:
-        async for found in self._review.pages((it, it) for it in names if self._changed):
-            if any(await self._client.stat([found.name])):
-                text = f"{found.name} would stay as it is, but lose the protection of {found.source}"
-                raise Unsafe([exposure(text, "remove the file first")])
 
     async def _ask(self, name: str, view: View) -> VersionList:
         return await versions_of(self._client, Versions(name, view, 1, at=self._at, exact=True)).next()

@@ -145,9 +145,8 @@ class UndoSurvey:
         )
         if changes and not allow_public:
             await guards.check_restored(left, trail, self._ended_at)
-            await guards.check_staying(left, skipped)
             await guards.check_live_passwords()
-            await guards.check_ended_guards(trail)
+            await guards.check_ended_guards(trail, left, skipped)
         self.readers = await guards.readers(it.name for it in changes)
         self.protects = await guards.protects()
         if self.readers and (files := _changed_passwords(*self.readers)):

@@ -76,7 +76,7 @@ def test_undo_keeps_a_password_until_the_protected_content_is_gone(
     client.put(before := folder(site, b"public", b"# nothing"))
     then = time.time()
     client.put(folder(site, SECRET, PASSWORD))
-    with pytest.raises(Refused, match="lose the protection"):
+    with pytest.raises(Refused, match="lose its guard"):
         client.undo(f"{site}/_headers", then)
     monkeypatch.setattr("dws.bulk.edits.BATCH_MAX_PAGES", 3)
     exposed: set[str] = set()
