@@ -5,7 +5,7 @@ A version is *lost* if no web server of the cluster has a copy, whether that ser
 
 import shlex
 
-from dws.access.exposure import controls_access, is_access_setting
+from dws.access.guard_files import controls_access, is_access_setting
 from dws.protocol.names import Kind, kind_of, site_of
 from dws.protocol.releases import is_state
 from dws.tenancy.records.registry import record_kind

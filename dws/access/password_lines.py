@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from dws.access.basic_auth import DEPTH_MAX, AuthFiles, AuthRule, Passwords, auth_rule_for
-from dws.access.exposure import guarded_prefix, is_headers_file, is_password_file, passwords_in
+from dws.access.guard_files import guarded_prefix, is_headers_file, is_password_file, passwords_in
 from dws.access.netlify_toml import NetlifyToml, joined_sections, password_headers, split_sections
 from dws.access.password_settings import passwords_for
 from dws.access.site_rules import FILE_MAX_BYTES, LINE_MAX, Rules

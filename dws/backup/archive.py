@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
 import msgspec
 from blake3 import blake3
 
-from dws.access.exposure import guarded_prefix
+from dws.access.guard_files import guarded_prefix
 from dws.backup.base.interface import (
     BackupReader,
     BackupRunning,

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from dws.access.exposure import Stage
+from dws.access.guard_files import Stage
 from dws.backup.base.buffers import in_batches, own_buffers
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.backup.restore_checksums import Content, WrongChecksum, corrected, verified

@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.exposure import can_protect, guarded_prefix
+from dws.access.guard_files import can_protect, guarded_prefix
 from dws.access.password_settings import setting_for
 from dws.access.visibility import Visibility, is_public, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster, private_setting, record_of

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Final
 
-from dws.access.exposure import is_password_file, is_redirects_file, protected_folder
+from dws.access.guard_files import is_password_file, is_redirects_file, protected_folder
 from dws.access.password_lines import PasswordFiles, changed_passwords
 from dws.access.password_settings import setting_for
 from dws.access.visibility import Visibility, is_public, stored_visibility, visibility

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
-from dws.access.exposure import controls_access
+from dws.access.guard_files import controls_access
 from dws.balancer.balancer import Balancer
 from dws.errors import Stale, TryAgain
 from dws.protocol.effects import Answer

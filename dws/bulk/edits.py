@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.exposure import Stage, is_redirects_file, stage_of
+from dws.access.guard_files import Stage, is_redirects_file, stage_of
 from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import BATCH_MAX_PAGES

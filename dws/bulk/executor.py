@@ -15,7 +15,7 @@ from itertools import chain, islice
 from math import inf
 from typing import Final, Generic, TypeVar
 
-from dws.access.exposure import Stage
+from dws.access.guard_files import Stage
 from dws.bulk.claim import Claim, balancer_time
 from dws.bulk.edits import AnyEdit, Copy, Schedule, steps_of
 from dws.bulk.periods import Period, log_period

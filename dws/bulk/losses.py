@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum
 from typing import Final
 
-from dws.access.exposure import Stage, can_protect
+from dws.access.guard_files import Stage, can_protect
 from dws.access.losses import is_bookkeeping, reason_to_stay
 from dws.bulk.edits import AnyEdit, Copy, Revise
 from dws.bulk.executor import EditPlan

@@ -7,7 +7,7 @@ clients store in the meantime are kept.
 from collections.abc import Callable, Collection, Iterable, Mapping
 from math import ceil
 
-from dws.access.exposure import Stage
+from dws.access.guard_files import Stage
 from dws.bulk.edits import Remove, usual_stage
 from dws.bulk.executor import EditPlan, Stages
 from dws.bulk.periods import Period

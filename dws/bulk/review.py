@@ -8,7 +8,7 @@ from typing import Final, NamedTuple, Self
 from msgspec import Struct
 
 from dws.access.basic_auth import auth_rule_for, states_above
-from dws.access.exposure import can_protect, is_headers_file, is_password_file, is_served, protected_folder
+from dws.access.guard_files import can_protect, is_headers_file, is_password_file, is_served, protected_folder
 from dws.access.hidden_files import is_hidden
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.password_lines import (

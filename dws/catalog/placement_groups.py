@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from dws.access.exposure import controls_access
+from dws.access.guard_files import controls_access
 from dws.access.losses import is_bookkeeping
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.catalog.entries import Entry, kept_key

@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.access.exposure import is_password_file
+from dws.access.guard_files import is_password_file
 from dws.access.hidden_files import is_hidden
 from dws.access.password_lines import may_set_passwords, restricts_access
 from dws.access.site_rules import FILE_MAX_BYTES

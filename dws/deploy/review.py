@@ -14,7 +14,7 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from dws.access.exposure import is_password_file
+from dws.access.guard_files import is_password_file
 from dws.access.password_lines import (
     PasswordFiles,
     changed_passwords,

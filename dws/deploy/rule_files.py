@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from dws.access.exposure import is_headers_file
+from dws.access.guard_files import is_headers_file
 from dws.access.netlify_toml import SECTION_BEGIN, SECTION_END, NetlifyToml, joined_sections, split_sections
 from dws.access.site_rules import ERRORS_MAX, FILE_MAX_BYTES, LINES_MAX, RULES_MAX, Rules
 from dws.errors import BadRequest, Refused

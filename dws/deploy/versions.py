@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from dws.access.basic_auth import states_above
-from dws.access.exposure import is_password_file, is_redirects_file
+from dws.access.guard_files import is_password_file, is_redirects_file
 from dws.access.password_lines import PasswordFiles, parsed_passwords, password_layout
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import is_opaque

@@ -16,7 +16,7 @@ from fsspec.caching import MMapCache
 from fsspec.compression import compr
 from fsspec.transaction import Transaction
 
-from dws.access.exposure import stage_of
+from dws.access.guard_files import stage_of
 from dws.apps.cluster import shared_client
 from dws.client.download import Page
 from dws.client.results import PutResult

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from dws.access.basic_auth import AuthRule, auth_rule_for, password_files_for, states_above, unicode_forms
-from dws.access.exposure import is_redirects_file, is_served
+from dws.access.guard_files import is_redirects_file, is_served
 from dws.access.hidden_files import is_hidden
 from dws.access.password_lines import as_headers, parsed_passwords, sample_paths
 from dws.access.password_settings import passwords_for

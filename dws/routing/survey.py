@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-from dws.access.exposure import is_redirects_file
+from dws.access.guard_files import is_redirects_file
 from dws.access.password_lines import password_folders
 from dws.access.path_patterns import common_pattern
 from dws.access.public_access import PublicAccess

@@ -391,7 +391,7 @@ class ClientCalls(ClientState):
         self, files: list[tuple[str, Path, int]], parts: int, timeout_s: float
     ) -> list[list[tuple[str, Path, int]]]:
         """Split an upload into the files that precede its `_headers` files, those files, and later stages."""
-        from dws.access.exposure import is_password_file, storing_stages
+        from dws.access.guard_files import is_password_file, storing_stages
         from dws.access.site_rules import FILE_MAX_BYTES
         from dws.sdk.inputs.file_scan import PlannedFile
         from dws.sdk.stored_guards import GuardReader
@@ -505,7 +505,7 @@ class ClientCalls(ClientState):
 
         Configuration records and logs below /_dws/ are skipped, unless an admin sets `with_config`.
         """
-        from dws.access.exposure import removal_order
+        from dws.access.guard_files import removal_order
 
         removed = 0
         unique = removal_order(dict.fromkeys(checked_names(names)))

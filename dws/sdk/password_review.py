@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.access.basic_auth import password_files_for
-from dws.access.exposure import can_protect
+from dws.access.guard_files import can_protect
 from dws.access.password_lines import password_folders, second_password_hazards, under_two_passwords
 from dws.access.password_settings import setting_for
 from dws.access.site_rules import FILE_MAX_BYTES

@@ -9,7 +9,7 @@ from os.path import commonprefix
 from posixpath import commonpath
 from typing import Final, NamedTuple, Self
 
-from dws.access.exposure import is_password_file, passwords_in
+from dws.access.guard_files import is_password_file, passwords_in
 from dws.access.hidden_files import is_named
 from dws.access.password_settings import setting_for
 from dws.access.path_patterns import Pattern

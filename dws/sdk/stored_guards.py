@@ -5,7 +5,7 @@ from itertools import groupby
 from typing import Protocol
 
 from dws.access.basic_auth import names_above
-from dws.access.exposure import is_headers_file
+from dws.access.guard_files import is_headers_file
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.primitives.grouping import grouped

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.access.basic_auth import auth_rule_for, digests_of
-from dws.access.exposure import removal_order
+from dws.access.guard_files import removal_order
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.password_lines import parsed_passwords, protected_names
 from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Redirect, Rewrite, Rules

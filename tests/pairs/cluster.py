@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import psutil
 
 import dws
-from dws.access.exposure import guarded_prefix
+from dws.access.guard_files import guarded_prefix
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.protocol.messages import ALIVE, DEAD, PageVersion
 from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name

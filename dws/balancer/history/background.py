@@ -8,7 +8,7 @@ from itertools import chain, islice
 from math import inf
 from typing import Final, Protocol
 
-from dws.access.exposure import guarded_prefix, may_protect
+from dws.access.guard_files import guarded_prefix, may_protect
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.versions import VersionCounter

@@ -15,7 +15,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.exposure import guarded_prefix
+from dws.access.guard_files import guarded_prefix
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import (
     GUARDS_PER_STEP,

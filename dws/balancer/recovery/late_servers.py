@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.exposure import stage_of
+from dws.access.guard_files import stage_of
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.events import Ask
 from dws.balancer.history.planner import SAFE_PAGES

@@ -28,7 +28,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.exposure import guarded_prefix, may_protect
+from dws.access.guard_files import guarded_prefix, may_protect
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.planner import HistoryPlanner

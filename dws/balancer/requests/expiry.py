@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from math import ceil
 from typing import Final
 
-from dws.access.exposure import guarded_prefix
+from dws.access.guard_files import guarded_prefix
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import GUARDS_PER_STEP, BackgroundWriter, Write, is_guard_needed
 from dws.balancer.history.planner import ExpiredClaims

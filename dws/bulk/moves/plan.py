@@ -11,7 +11,7 @@ from posixpath import basename
 
 from msgspec.structs import replace
 
-from dws.access.exposure import Stage, can_protect
+from dws.access.guard_files import Stage, can_protect
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit, Copy, Remove, Revise
 from dws.bulk.executor import EditPlan, fit_to_quota

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from posixpath import commonpath
 from typing import Final
 
-from dws.access.exposure import Stage
+from dws.access.guard_files import Stage
 from dws.bulk.edits import Remove, Schedule, usual_stage
 from dws.bulk.executor import EditPlan, Stages
 from dws.bulk.periods import Period

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import Final
 
-from dws.access.exposure import Stage, may_protect
+from dws.access.guard_files import Stage, may_protect
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import Revise, usual_stage
 from dws.bulk.executor import EditPlan, Stages, execute

@@ -8,7 +8,7 @@ from itertools import chain, islice
 
 from msgspec.structs import replace
 
-from dws.access.exposure import Stage, can_protect
+from dws.access.guard_files import Stage, can_protect
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit
 from dws.bulk.executor import EditPlan, Stages, execute

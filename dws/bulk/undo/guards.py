@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
 
-from dws.access.exposure import can_protect, guarded_prefix, is_served
+from dws.access.guard_files import can_protect, guarded_prefix, is_served
 from dws.bulk.claim import BulkCalls
 from dws.bulk.review import NewGuards, Past, Review, exposure_hazards
 from dws.bulk.undo.audit import AuditTrail

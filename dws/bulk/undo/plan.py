@@ -1,6 +1,6 @@
 """The changes that bring pages back to an earlier time, and the order in which they are made.
 
-A large undo takes many batches and may be interrupted, so it follows the stages of `dws.access.exposure`.
+A large undo takes many batches and may be interrupted, so it follows the stages of `dws.access.guard_files`.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.exposure import Stage
+from dws.access.guard_files import Stage
 from dws.bulk.edits import Revise, Schedule, usual_stage
 from dws.protocol.messages import ABSENT, ANY, Action, PageVersion
 from dws.protocol.names import FENCE, is_in_releases, site_of

@@ -7,7 +7,7 @@ from math import inf
 from posixpath import commonpath
 from typing import Final, NamedTuple
 
-from dws.access.exposure import guarded_prefix
+from dws.access.guard_files import guarded_prefix
 from dws.bulk.record import BulkChange, Busy
 from dws.cli import output
 from dws.cli.history_text import undo_command

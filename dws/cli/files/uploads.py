@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from dws.access.exposure import can_protect
+from dws.access.guard_files import can_protect
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import is_public
 from dws.bulk.uploads import Upload, check_patterns, hidden_files

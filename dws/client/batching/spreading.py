@@ -47,7 +47,7 @@ def parts_wanted(status: ClusterStatus, copies: int) -> int:
 
 def governs_others(name: str) -> bool:
     """Return True for a page that decides how other pages are served, such as a `_headers` file."""
-    from dws.access.exposure import guarded_prefix
+    from dws.access.guard_files import guarded_prefix
 
     return bool(guarded_prefix(name)) or is_rules_file(name)
 

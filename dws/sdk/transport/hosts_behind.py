@@ -18,7 +18,7 @@ _TIMEOUT_PER_ROUND_S: Final = 1.25
 def may_withdraw(request: object) -> bool:
     """Return True if a request to the balancer can remove or close something that visitors could read."""
     if isinstance(request, Reserve):
-        from dws.access.exposure import controls_access
+        from dws.access.guard_files import controls_access
 
         return any(controls_access(page.name) for page in request.pages)
     return isinstance(request, Remove | Revise)

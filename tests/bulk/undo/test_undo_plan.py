@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from dws.access.exposure import Stage
+from dws.access.guard_files import Stage
 from dws.bulk.edits import steps_of
 from dws.bulk.undo.plan import UndoChange, fences_for, schedule_of
 from dws.protocol.messages import Action, Step

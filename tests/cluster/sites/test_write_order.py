@@ -13,7 +13,7 @@ from blake3 import blake3
 
 import dws
 from dws.access.basic_auth import auth_rule_for
-from dws.access.exposure import removal_order
+from dws.access.guard_files import removal_order
 from dws.access.site_rules import Rules
 from dws.filesystem import DwsFileSystem
 from dws.protocol.limits import CHUNK_BYTES

@@ -13,7 +13,7 @@ from sys import getsizeof
 from typing import Final, Self, TypeVar
 
 from dws.access.basic_auth import NO_PASSWORDS, PASSWORD_FILES, AuthFiles, Passwords, password_files_for
-from dws.access.exposure import passwords_in
+from dws.access.guard_files import passwords_in
 from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
 from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import OverBound, Unavailable

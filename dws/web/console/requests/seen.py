@@ -13,7 +13,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.access.exposure import can_protect
+from dws.access.guard_files import can_protect
 from dws.client.results import PutResult, RemoveResult
 from dws.errors import BadRequest, Conflict
 from dws.primitives.grouping import grouped

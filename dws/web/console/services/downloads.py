@@ -25,7 +25,7 @@ from zipfile import ZipFile, ZipInfo
 
 from msgspec.structs import replace
 
-from dws.access.exposure import is_headers_file
+from dws.access.guard_files import is_headers_file
 from dws.client.download import LocatePages, Page
 from dws.deploy.rule_files import WITHHELD_HEADERS
 from dws.errors import DwsError, NotFound, OverBound, Refused

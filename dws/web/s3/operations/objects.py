@@ -17,7 +17,7 @@ from urllib.parse import quote, unquote, unquote_to_bytes, urlencode
 from msgspec import Struct
 
 from dws.access import policy
-from dws.access.exposure import guarded_prefix, may_protect, stage_of
+from dws.access.guard_files import guarded_prefix, may_protect, stage_of
 from dws.client.download import Replaced
 from dws.client.local_reads import unlocated
 from dws.errors import Conflict, Locked, NotFound, OverBound, SourceChanged

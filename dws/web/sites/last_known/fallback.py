@@ -14,7 +14,7 @@ from itertools import islice
 from math import inf
 from typing import Final, NamedTuple
 
-from dws.access.exposure import controls_access
+from dws.access.guard_files import controls_access
 from dws.catalog.disk.catalog_reader import CatalogReader, change_times
 from dws.catalog.disk.findings import finding
 from dws.catalog.disk.freshness import NEVER, freshest

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from typing import Final
 
-from dws.access.exposure import controls_access, is_access_setting
+from dws.access.guard_files import controls_access, is_access_setting
 from dws.protocol.messages import Record
 
 #: The interval between probes of the balancer. They begin when a visitor has waited this long.
