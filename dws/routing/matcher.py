@@ -63,7 +63,7 @@ from dws.routing.actions import (
 from dws.routing.guards import Block, Guard, Guards, Token
 from dws.routing.rules import CompiledRule
 from dws.routing.table import Backend, RouteTable
-from dws.routing.withholding import may_withhold, other_roots, withholding
+from dws.routing.withholding import may_withhold, other_roots, site_refusal, withholding
 from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.records import ROOT, Proxy
 from dws.tenancy.records.domains import REFUSALS
@@ -372,7 +372,9 @@ class _Matcher:
                 return replace(files, page="")
         if not (files.page and may_withhold(table, files.page)):
             return files
-        name, site_rules = files.page, (yield from self._other_rules(files.page))
+        # A site that refuses a file itself also decides on its status, and on any rewrite to it.
+        is_refused = site_refusal(files.rules, table.root, name := files.page)
+        site_rules = {} if is_refused else (yield from self._other_rules(name))
         if reason := withholding(table, name, files.auth, site_rules, is_named=files.is_named):
             # Only a token can get a 404 page that is withheld, and it is not worth asking for one.
             if not question.is_optional:

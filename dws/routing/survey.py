@@ -26,6 +26,7 @@ from dws.routing.withholding import HIDDEN_FILE, is_marked
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import overlap, password_prefix
 from dws.tenancy.records import Domain
+from dws.tenancy.records.domains import CONSOLE_DOMAIN
 
 _PLACEHOLDER: Final = re.compile(r"(?<=/):[\w-]+")
 
@@ -133,9 +134,14 @@ def _withheld(readers: Readers, place: Place) -> str:
 def losses(before: Readers, after: Readers, places: Iterable[Place]) -> dict[Place, Way]:
     """Return the places at which anyone could read what only a guard has admitted to, and what they get."""
     found = {}
-    for place in (it for it in places if _exists(after, it.host)):
-        rules = before.table(place.host).rules.all
-        for method in sorted({"GET", "POST"}.union(*(it.rule.methods for it in rules))):
+    for place in places:
+        if place.host == CONSOLE_DOMAIN:
+            # The console answers every path, with or without this domain.
+            was, way = (it.way(place.host, place.sample) for it in (before, after))
+            if was.guards and not (_exists(after, place.host) and way.guards):
+                found[place] = way
+        methods = {"GET", "POST"}.union(*(it.rule.methods for it in before.table(place.host).rules.all))
+        for method in sorted(methods) if _exists(after, place.host) else ():
             if (way := open_way(after, place, method)) and _was_guarded(before, after, way, method):
                 found[place] = way
                 break

@@ -13,6 +13,7 @@ from dws.protocol.releases import state_name
 from dws.routing.validation import checked_domain
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy, ProxyUpstream, Rule, SitePassword
+from dws.tenancy.records.domains import CONSOLE_DOMAIN
 from dws.tenancy.records.marks import Mark
 from tests.tenancy.test_config import config_of
 
@@ -28,7 +29,7 @@ ANN, ADMIN = Rule(passwords={"ann": HASH}), Rule(path="/hook/admin/*", passwords
 LOCK, HOOK = SitePassword("/shop/", "ann"), Rule(path="/hook/*", no_password=True)
 DENIAL, APPS = Rule(path="/admin/*", respond=403), Rule(path="/:app/*", methods=("GET",), proxy=("a:1",))
 API, API_GUARD = Rule(path="/api/*", proxy=("a:1",), strip_prefix=True), replace(OFFICE, path="/api/admin/*")
-APP = Rule(proxy=("a:1",))
+APP, EVERYWHERE = Rule(proxy=("a:1",)), replace(OFFICE, path="/*")
 LOSES, CLOSES, EXEMPT = "lose their last guard", "would offer without a guard", "would not protect"
 
 
@@ -99,6 +100,7 @@ HARMLESS = {
     "a rule in place of a folder's password": ([SHOP, LOCK], [shop(ANN), gone(LOCK)]),
     "the same folder in another notation": ([shop(OFFICE)], [shop(replace(OFFICE, path="/admin"))]),
     "no deny list": ([shop(Rule(deny=("10.0.0.0/8",)))], [SHOP]),
+    "another guard of the console": ([app(CONSOLE_DOMAIN, OFFICE)], [app(CONSOLE_DOMAIN, EVERYWHERE)]),
     "no domain": ([shop(OFFICE)], [gone(shop(OFFICE))]),
     "no proxy": ([shop(API_GUARD, API)], [SHOP]),
     "a new name with the guards": ([shop(OFFICE)], [gone(shop(OFFICE)), other(OFFICE)]),
@@ -129,6 +131,7 @@ HARMFUL = {
     "no guard": ([shop(OFFICE)], [SHOP], LOSES),
     "no refusal": ([shop(DENIAL)], [SHOP], LOSES),
     "no refusal during maintenance": ([shop(DENIAL)], [shop(Rule(respond=503))], LOSES),
+    "no guard of the console": ([app(CONSOLE_DOMAIN, EVERYWHERE)], [gone(app(CONSOLE_DOMAIN))], LOSES),
     "no password": ([SHOP, LOCK], [gone(LOCK)], LOSES),
     "a narrower path": ([shop(OFFICE)], [shop(replace(OFFICE, path="/admin/a/*"))], LOSES),
     "fewer methods": (

@@ -7,6 +7,7 @@ Listings leave out their names too.
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import lru_cache
 from sys import getsizeof
 from typing import Final, NamedTuple
 
@@ -21,7 +22,7 @@ from dws.protocol.limits import KIB, LOCATE_MAX_NAMES
 from dws.protocol.messages import Record
 from dws.protocol.names import folders_above, name_error, reservation_name
 from dws.protocol.urls import is_rules_file
-from dws.routing.table import compile_table
+from dws.routing.table import RouteTable, compile_table
 from dws.routing.withholding import other_roots, withholding
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.content.release_affinity import NEW_VISITOR
@@ -89,6 +90,11 @@ async def listable_records(link: ClusterLink, reader: Permissions, records: Sequ
     return [record for record in records if record.name in visible]
 
 
+@lru_cache(1)
+def _own_table(config: ClusterConfig) -> RouteTable:
+    return compile_table(config, "", ())
+
+
 async def _find_withheld(
     link: ClusterLink, config: ClusterConfig, requested: str, names: list[str]
 ) -> tuple[dict[str, str], list[Lookup]]:
@@ -102,7 +108,7 @@ async def _find_withheld(
     markers = tuple(each for each in (*above, *map(reservation_name, names)) if not name_error(each))
     reserved = await link.lookups.locate(markers[0], markers[1:])
     is_in_app = any(map(reserved.version, above))
-    reasons, table = {}, compile_table(config, "", ())
+    reasons, table = {}, _own_table(config)
     # S3 applies no rule of a site, so the rules at the gateway's own address count like those of a domain.
     site_rules = {"": await view.rules(found)}
     site_rules |= {it: await view.live_rules_of(it) for it in other_roots(table, requested)}
