@@ -143,6 +143,7 @@ class Files(Struct, frozen=True, gc=False):
         site: The prefix of the innermost site whose `rules` apply, without a trailing slash.
         page: The name that was found, or "". `is_released` is True if `dws deploy` has published it.
         is_named: True if the owner has published the page on purpose, even if it is hidden.
+        outer_site: The deployed site that has the URL's files, if the root lies inside that site.
     """
 
     question: Find
@@ -153,6 +154,7 @@ class Files(Struct, frozen=True, gc=False):
     is_released: bool = False
     is_preview: bool = False
     is_named: bool = False
+    outer_site: str | None = None
 
 
 class FindInAnyCase(Struct, frozen=True, gc=False):
@@ -370,11 +372,11 @@ class _Matcher:
         if table.hides_private and files.page and not files.is_released:
             if visibility(table.config, files.page, table.host) is Visibility.PUBLISHED:
                 return replace(files, page="")
-        if not (files.page and may_withhold(table, files.page)):
+        if not files.page or (files.outer_site is None and not may_withhold(table, files.page)):
             return files
         # A site that refuses a file itself also decides on its status, and on any rewrite to it.
         is_refused = site_refusal(files.rules, table.root, name := files.page)
-        site_rules = {} if is_refused else (yield from self._other_rules(name))
+        site_rules = {} if is_refused else (yield from self._other_rules(name, files))
         if reason := withholding(table, name, files.auth, site_rules, is_named=files.is_named):
             # Only a token can get a 404 page that is withheld, and it is not worth asking for one.
             if not question.is_optional:
@@ -383,10 +385,10 @@ class _Matcher:
                 return replace(files, page="")
         return files
 
-    def _other_rules(self, name: str) -> Asking[dict[str, Rules]]:
-        """Return the live rules of the other domains' sites that have a file or folder, by their roots."""
-        found = {}
-        for root in other_roots(self._table, name):
+    def _other_rules(self, name: str, files: Files) -> Asking[dict[str, Rules]]:
+        """Return the live rules of the other sites that have a file or folder, by their roots."""
+        found, outer = {}, set() if files.outer_site is None else {files.outer_site}
+        for root in other_roots(self._table, name) | outer:
             found[root] = (yield Find(root, name[len(root) : name.rfind("/") + 1], is_live=True)).rules
         return found
 
@@ -511,7 +513,7 @@ class _Matcher:
             folder = f"{root}{path.removesuffix('/')}/"
             # A policy such as `*.html` opens the missing index page, but not the names in its folder.
             self.guards.cover(folder, files.auth, files.is_preview)
-            if (yield FindEntries(path, folder, files, (yield from self._other_rules(folder)))):
+            if (yield FindEntries(path, folder, files, (yield from self._other_rules(folder, files)))):
                 self.guards.listed = folder
                 return Listing(folder) if path.endswith("/") else Canonical(f"{path}/")
         if path.endswith("/") and path != "/" and not page_name_error(name := f"{root}{path[:-1]}.html"):

@@ -264,7 +264,8 @@ class Readers:
         if site != root and site in self._rules:
             rules = FolderRules(rules, site[len(root) :], self._rules[site])
         auth = {it: self._auth[it] for it in password_files_for(name) if it in self._auth}
-        return Files(question, site, rules, auth, page, bool(sites), is_named=is_named)
+        outer = max(sites) if sites and max(sites) < root else None
+        return Files(question, site, rules, auth, page, bool(sites), is_named=is_named, outer_site=outer)
 
 
 def lost_guard(before: Readers, after: Readers, name: str, new_name: str) -> str:

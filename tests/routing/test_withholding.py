@@ -159,3 +159,11 @@ def test_hidden_file_is_served_only_if_its_name_is_spelled(key, record, is_open)
 )
 def test_common_pattern_fits_both(first, second, common):
     assert common_pattern(first, second) == common_pattern(second, first) == common
+
+
+def test_domain_inside_a_deployed_site_withholds_what_that_site_refuses():
+    config = config_of(Bucket("shop", public=False), OTHERS[1])
+    assert Readers(config, {}, released=["/shop"]).is_open(PAY)
+    assert not Readers(config, {"/shop/_redirects": b"/staff/* /404.html 404!"}, released=["/shop"]).is_open(
+        PAY
+    )

@@ -12,6 +12,7 @@ from posixpath import basename
 from msgspec.structs import replace
 
 from dws.access.guard_files import Stage, can_protect
+from dws.access.hidden_files import is_hidden
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit, Copy, Remove, Revise
 from dws.bulk.executor import EditPlan, fit_to_quota
@@ -19,6 +20,7 @@ from dws.bulk.moves import rules
 from dws.bulk.moves.rules import Move, Option, is_outdated_copy
 from dws.bulk.periods import Period
 from dws.bulk.review import NewGuards, Review, exposure_hazards
+from dws.bulk.uploads import withheld_unless_named
 from dws.errors import Conflict, Locked, NotFound, OverBound, Refused
 from dws.hazards import ALLOW_PUBLIC, require_accepted
 from dws.primitives.grouping import grouped
@@ -213,7 +215,10 @@ async def _check(client: ConfigCalls, plan: Plan, review: Review, is_moved: Call
     folder = plan.move.target.rpartition("/")[0] + "/"
     is_accepted = ALLOW_PUBLIC in plan.move.consent.options
     if not (hazards := [] if is_accepted else await exposure_hazards(review.all(plan.copies(), is_moved))):
-        copies = ((it.record, it.name) for it in plan.edits if isinstance(it, Copy))
+        withheld = withheld_unless_named(review.config, (it for _, it in plan.copies() if is_hidden(it)))
+        copies = (
+            (it.record, it.name) for it in plan.edits if isinstance(it, Copy) and it.name not in withheld
+        )
         hazards = await review.copied_secrets(copies, folder)
     # A file that a release hides already loses nothing by a new name.
     if not await review.unseen(name for name, _ in plan.copies()):

@@ -142,6 +142,12 @@ class SiteView:
         """The prefix of the innermost site whose rules apply to the requested page."""
         return (self._released_folder() if self._choices else "") or self._root
 
+    @property
+    def outer_site(self) -> str | None:
+        """The deployed site that has the requested page, if the root lies inside that site."""
+        choice = self._choice(self._name) if self._choices else None
+        return choice.site if choice and len(choice.site) < len(self._root) else None
+
     def leave_replaced_releases(self) -> None:
         """Make this view use each site's active release for all further lookups."""
         self._choices = {name: it and it._replace(release=it.current) for name, it in self._choices.items()}

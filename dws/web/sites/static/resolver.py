@@ -210,6 +210,8 @@ class Resolver:
             return None
         released = link.snapshots.active_file(table.config, site, key.visitor, key.root, name)
         choice = released.choice if released else None
+        if choice and len(choice.site) < len(key.root):
+            return None  # the rules of the site around the domain's folder may refuse the file
         if not (blob := choice and await link.site_files.blob_of(choice.site, choice.release, name)):
             return None
         page = (await link.site_files.locate_blobs([blob]))[blob]

@@ -145,13 +145,13 @@ class SiteReader:
                 is_released = page.name != name
                 files = Files(
                     question, site, rules, found.auth, name, is_released, view.shows_preview(name),
-                    is_released or (is_hidden(name) and is_named(page.record)),
+                    is_released or (is_hidden(name) and is_named(page.record)), view.outer_site,
                 )  # fmt: skip
                 self.sources[name] = Source(view, found, files)
                 return files
             self.expires_at = UNCACHEABLE
         is_preview = view.shows_preview(name_of(question.root + question.path))
-        return Files(question, site, rules, found.auth, is_preview=is_preview)
+        return Files(question, site, rules, found.auth, is_preview=is_preview, outer_site=view.outer_site)
 
     async def _in_any_case(self, question: FindInAnyCase) -> tuple[str, str] | None:
         view = self.view(question.path)
