@@ -295,10 +295,12 @@ def test_renamed_folder_and_app_do_not_lose_their_rule_silently(shop: Shop, rule
         words = (*command, shop.tree("one", files), "--to", shop.prefix, "-y")
         return shop.cluster.command(*words, check=False).stderr
 
+    # A stored `_redirects` file applies only at the root of a domain.
+    shop.cluster.admin.add_domain(f"{shop.name}.test", to=shop.prefix)
     told({"team/a": b"a"} | rules)
-    assert re.search("(password|block).*/(staff|team)/a", told({"staff/a": b"a"} | rules))
+    assert re.search("(password|block|guard).*/(staff|team)/a", told({"staff/a": b"a"} | rules))
     shop.cluster.admin.put({f"/_dws/apps{shop.prefix}/team": b""})
-    assert re.search("(password|block).*/team", told({"staff/a": b"a"}))
+    assert re.search("(password|block|guard).*/team", told({"staff/a": b"a"}))
 
 
 @pytest.mark.parametrize("first", ["deploy", "put"])
