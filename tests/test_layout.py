@@ -8,6 +8,7 @@ TESTS = ROOT / "tests"
 CROSS_CUTTING = {
     "cluster": "whole clusters of real processes",
     "container": "the container image",
+    "guards": "who can read what, across all packages",
     "pairs": "combinations of features",
     "portable": "clients on macOS and Windows",
     "releases": "installations and earlier releases",
