@@ -306,7 +306,7 @@ class File(FrontEnd):
         elif state.public and not bucket["public"]:
             bucket["public_patterns"] = [state.public[1:]]
         if state.marks:
-            bucket["public_despite_guards"] = [it[1:] for it in state.marks]
+            bucket["public_despite_guards"] = [it[1:] or "*" for it in state.marks]
         document = {
             "name": self.bucket,
             "buckets": {self.bucket: bucket},
