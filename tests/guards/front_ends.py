@@ -88,6 +88,9 @@ class Python(FrontEnd):
         folder = self.root + steps.HOSTS[host]
         self.admin.add_domain(self.scene.host(host), to=folder, allow_public=self.consent)
 
+    def add_unreviewed_domain(self, host):
+        self.admin.add_domain(self.scene.host(host), to=self.root + steps.HOSTS[host], is_reviewed=True)
+
     def remove_domain(self, host):
         self.admin.remove_domain(self.scene.host(host), allow_public=self.consent)
 

@@ -148,12 +148,14 @@ class State:
 def judge_settings(before, after):
     """Return the verdict on a change of the configuration. Its review need not read the rule files."""
     bare = [replace(it, content=Content({})) for it in (before, after)]
-    verdict = _judge_settings(*bare)
-    return verdict if verdict == _judge_settings(before, after) else OPEN_QUESTION
+    names = {*before.content.files, *UPSTREAM_NAMES}
+    verdict = _judge_settings(*bare, names)
+    return verdict if verdict == _judge_settings(before, after, names) else OPEN_QUESTION
 
 
-def _judge_settings(before, after):
-    if after.where(after.is_withheld) - before.where(before.is_withheld):
+def _judge_settings(before, after, names):
+    closed = after.where(after.is_withheld) - before.where(before.is_withheld)
+    if any(name in names for _, name in closed):
         return CLOSES
     for address, name in after.where(after.is_open):
         was_open = address in (GATEWAY, S3, *before.domains) and before.is_open(address, name)
@@ -169,7 +171,7 @@ def _judge_settings(before, after):
                     had_guards |= bool(past.all_guards(name))
         if had_guards and not after.marks_of(address, name) and not after.is_exempt(address, name):
             return LOSES
-    return HARMLESS
+    return OPEN_QUESTION if closed else HARMLESS
 
 
 def judge_file(before, old_name, after, name):

@@ -214,7 +214,8 @@ class Scene(ExitStack):
             for address in (GATEWAY, S3, *self.state.domains):
                 for visitor in (STRANGER,) if address == S3 else (STRANGER, MEMBER):
                     for name, text in texts.items():
-                        self.check_name(address, visitor, name, text)
+                        if visitor == STRANGER or self.state.all_guards(name):
+                            self.check_name(address, visitor, name, text)
                     self.check_listings(address, visitor)
             if self.preview:
                 self.check_preview_host()

@@ -82,6 +82,7 @@ def drawn_step(random, state):
     choices = [
         (3, _SETTINGS, "add_domain", new_host, ()),
         (3, [FILE], "add_domain", new_host, rules),
+        (1, [PYTHON], "add_unreviewed_domain", new_host),
         (2, _SETTINGS, "remove_domain", host),
         (1, [FILE], "rename_domain", host, new_host),
         (1, [COMMAND, PYTHON, FILE], "add_alias", host),
@@ -185,6 +186,10 @@ class Effects:
         # A policy that opens only a part of the bucket says that the rest is meant to be private.
         verdict = HARMLESS if self.state.public in ("", "/*") else OPEN_QUESTION
         return self.domains({host: Domain(HOSTS[host], in_order(rules))}, verdict)
+
+    def add_unreviewed_domain(self, host):
+        """A domain that no review has seen, as after a race, must withhold the files that others guard."""
+        return self.add_domain(host, ())[0], OPEN_QUESTION
 
     def remove_domain(self, host):
         self.domain(host)
