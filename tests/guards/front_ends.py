@@ -2,6 +2,7 @@
 
 import json
 import tempfile
+import time
 from pathlib import Path
 
 from botocore.exceptions import ClientError
@@ -9,6 +10,8 @@ from botocore.exceptions import ClientError
 import dws
 from dws.cli import exits
 from dws.config.tables import toml_value
+from dws.protocol.messages import ANY
+from dws.sdk.audited import RecordWrite, write_records
 from tests.guards import steps
 from tests.guards.model import is_hidden
 from tests.web.console.api_client import deploy_body, tree
@@ -89,7 +92,9 @@ class Python(FrontEnd):
         self.admin.add_domain(self.scene.host(host), to=folder, allow_public=self.consent)
 
     def add_unreviewed_domain(self, host):
-        self.admin.add_domain(self.scene.host(host), to=self.root + steps.HOSTS[host], is_reviewed=True)
+        domain = dws.Domain(self.scene.host(host), f"{self.root}{steps.HOSTS[host]}/", created_at=time.time())
+        entry = dws.AuditEntry(time.time(), "", "domain add", domain.host)
+        self.admin.internal.run(write_records, [RecordWrite.of(domain, ANY)], entry)
 
     def remove_domain(self, host):
         self.admin.remove_domain(self.scene.host(host), allow_public=self.consent)

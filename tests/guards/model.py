@@ -116,9 +116,8 @@ class State:
         return bool(self.path(address, name)) and not self.guards(address, name)
 
     def is_withheld(self, address, name):
-        is_claimed = any(
-            at in self.domains and it.kind != "folder_password" for at, it in self.all_guards(name)
-        )
+        claims = [it.kind for at, it in self.all_guards(name) if at in self.domains]
+        is_claimed = any(it != "folder_password" or name in UPSTREAM_NAMES for it in claims)
         is_claimed |= self.is_deployed and covers(self.content.gone, name)
         return is_claimed and self.is_open(address, name) and not self.marks_of(address, name)
 
@@ -131,7 +130,7 @@ class State:
             return False
         visitor = STRANGER if address == S3 else visitor
         is_admitted = all(visitor in ADMITS[it.kind] for it in self.guards(address, name))
-        return is_admitted and not self.is_withheld(address, name)
+        return is_admitted and (name in UPSTREAM_NAMES or not self.is_withheld(address, name))
 
     def where(self, condition):
         return {(at, it) for it in WITNESSES for at in self.addresses(it) if condition(at, it)}
@@ -157,12 +156,14 @@ def _judge_settings(before, after, names):
     closed = after.where(after.is_withheld) - before.where(before.is_withheld)
     if any(name in names for _, name in closed):
         return CLOSES
+    verdict = OPEN_QUESTION if closed else HARMLESS
     for address, name in after.where(after.is_open):
         was_open = address in (GATEWAY, S3, *before.domains) and before.is_open(address, name)
         if (was_open and not before.is_withheld(address, name)) or after.is_withheld(address, name):
             continue
-        had_guards = bool(before.all_guards(name))
+        had_guards, is_moot = bool(before.all_guards(name)), after.is_deployed and name not in names
         if address in after.domains.keys() - before.domains.keys():
+            is_moot |= before.is_public(name)
             for host, old in before.removed.items():
                 past = State(Content({}), False, {host: old})
                 if host == address or (
@@ -170,8 +171,8 @@ def _judge_settings(before, after, names):
                 ):
                     had_guards |= bool(past.all_guards(name))
         if had_guards and not after.marks_of(address, name) and not after.is_exempt(address, name):
-            return LOSES
-    return OPEN_QUESTION if closed else HARMLESS
+            verdict = worst(verdict, OPEN_QUESTION if is_moot else LOSES)
+    return verdict
 
 
 def judge_file(before, old_name, after, name):

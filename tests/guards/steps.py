@@ -82,7 +82,7 @@ def drawn_step(random, state):
     choices = [
         (3, _SETTINGS, "add_domain", new_host, ()),
         (3, [FILE], "add_domain", new_host, rules),
-        (1, [PYTHON], "add_unreviewed_domain", new_host),
+        (3, [PYTHON], "add_unreviewed_domain", new_host),
         (2, _SETTINGS, "remove_domain", host),
         (1, [FILE], "rename_domain", host, new_host),
         (1, [COMMAND, PYTHON, FILE], "add_alias", host),
@@ -137,6 +137,10 @@ def has_unreachable_rule(rules):
         for number, path in enumerate(paths):
             if any(covers(it, path.rstrip("/*") + "/*") for it in paths[:number]):
                 return True
+    for block in (it for it in rules if it.kind == "block"):
+        others = (it for it in rules if it != block and it.kind != "mark")
+        if any(covers(block.path, it.path.rstrip("/*") + "/*") for it in others):
+            return True
     return len(set(rules)) < len(rules)
 
 
@@ -165,7 +169,7 @@ class Effects:
     def domains(self, changes, verdict=HARMLESS):
         old = self.state.domains
         domains = {host: it for host, it in (old | changes).items() if it}
-        for domain in domains.values():
+        for domain in filter(None, changes.values()):
             require(not has_unreachable_rule(domain.rules))
             require(domain.folder is None or not any("/api/a" in it.path for it in domain.rules))
             if any(it.kind == "allow_nobody" for it in domain.rules):
@@ -189,7 +193,9 @@ class Effects:
 
     def add_unreviewed_domain(self, host):
         """A domain that no review has seen, as after a race, must withhold the files that others guard."""
-        return self.add_domain(host, ())[0], OPEN_QUESTION
+        after, _ = self.add_domain(host, ())
+        require(after.where(after.is_withheld))
+        return after, HARMLESS
 
     def remove_domain(self, host):
         self.domain(host)
