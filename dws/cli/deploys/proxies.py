@@ -17,6 +17,7 @@ from dws.primitives.units import is_off
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import UNKNOWN, UP
 from dws.routing.proxies import actions_of
+from dws.routing.readers import Readers
 from dws.sdk.client import Client
 from dws.sdk.publication import served_files
 from dws.tenancy.config import ClusterConfig
@@ -307,7 +308,7 @@ def _report_surroundings(client: Client, config: ClusterConfig, added: Proxy) ->
     if (domain := config.domains.get(added.host)) is None:
         return
     prefix = password_prefix(domain, added.path)
-    if setting := setting_for(config, prefix):
+    if (setting := setting_for(config, prefix)) and Readers(config).way(domain.host, f"{added.path}/").guards:
         output.say(output.printable(f"visitors need a password of {shown_prefix(setting.prefix)}"))
     if domain.prefix and not added.path:
         output.say(output.printable(f"the files in {prefix} are served first, and the proxy gets the rest"))

@@ -22,8 +22,8 @@ def unconfirmed_mark(address: str, file: str) -> Finding:
     text = "anyone can read here what a guard covers at another address; the upgrade has kept this open"
     in_file = f", or write the mark in the file {file}" if file else ""
     remedy = (
-        f"if that is meant, run `dws mark add {shell_word(address)}`{in_file}; otherwise give the address a"
-        f" guard, or run `dws mark rm {shell_word(address)}`"
+        f"if that is meant, run `dws mark add {shell_word(address)}`{in_file}; otherwise run"
+        f" `dws mark rm {shell_word(address)}`, and if the address has a proxy, give it a guard first"
     )
     return problem("mark-unconfirmed", address, text, remedy)
 

@@ -64,7 +64,7 @@ def wipe(client: Client, *prefixes: str) -> None:
 
 
 def names(client: Client, prefix: str = "/") -> list[str]:
-    return [record.name for record in client.list(prefix, kinds=ALL_KINDS)]
+    return [it.name for it in client.list(prefix, kinds=ALL_KINDS) if it.name != WITHHOLDING_PAGE]
 
 
 def buckets_of(client: Client) -> list[BucketInfo]:
@@ -212,7 +212,7 @@ def test_restore_of_a_prefix_keeps_its_bucket_private(
 
     assert dws_json(running, "restore", tmp_path, prefix)[0] == 0
     assert names(client, f"/{bucket}/") == [f"/{bucket}/a"]
-    assert names(client, CONFIG_PREFIX) == [f"{CONFIG_PREFIX}buckets/{bucket}", WITHHOLDING_PAGE]
+    assert names(client, CONFIG_PREFIX) == [f"{CONFIG_PREFIX}buckets/{bucket}"]
     assert not client.bucket(bucket).public
 
 

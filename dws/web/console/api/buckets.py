@@ -12,12 +12,12 @@ from dws.access.visibility import is_listable, patterns_in, published_at, visibi
 from dws.bulk.removal.plan import RemovalPlan, Target, basic_actions, hosts_in
 from dws.bulk.removal.stages import apps_in, carry_out, may_have_sites, survey
 from dws.protocol.names import OBJECTS, Kind, folders_above
-from dws.protocol.urls import name_of
-from dws.routing.readers import Readers
+from dws.routing.password_scopes import with_addresses
+from dws.routing.survey import Survey
 from dws.sdk.config_calls import BucketInfo, bucket_infos
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.passwords import is_folder_prefix
+from dws.tenancy.passwords import PasswordInfo, is_folder_prefix
 from dws.tenancy.records import ENABLED, ROOT, Bucket, bucket_page
 from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_by_folder, redirects_of
@@ -76,6 +76,8 @@ def folder_document(call: Call, folder: str, *facts: Fact) -> Document:
     hosts, by_folder = published_at(config, folder), redirects_by_folder(config)
     nearby = (it for top in dict.fromkeys([top_folder(folder), ""]) for it in by_folder.get(top, ()))
     redirects = redirects_of(config) if folder == ROOT and hosts else nearby
+    protected = password_for(call, folder)
+    is_partly_exempt = not protected and setting_for(config, folder) is not None
     return {
         "path": folder,
         "may_write": call.caller.may(Action.WRITE, folder),
@@ -86,8 +88,8 @@ def folder_document(call: Call, folder: str, *facts: Fact) -> Document:
         "public_prefixes": [it for it in settings.public_prefixes if f"/{bucket}/{it}".startswith(folder)],
         "public_patterns": patterns_in(config, folder) if folder.endswith("/") else [],
         "listable": any(is_listable(config, name) for name in (folder, *inner)),
-        "password_for": password_for(call, folder),
-        "has_inner_passwords": folder in _folders_above_passwords(config),
+        "password_for": protected,
+        "has_inner_passwords": is_partly_exempt or folder in _folders_above_passwords(config),
         "history_s": "forever" if policy.keep_s == inf else int(policy.keep_s),
         "is_versioned": policy.versioning == ENABLED,
         # Each bucket below the root has a history of its own.
@@ -102,9 +104,13 @@ def _folders_above_passwords(config: ClusterConfig) -> set[str]:
 
 
 def password_for(call: Call, name: str) -> str | None:
-    """Return the folder whose password setting covers a file or folder, unless a rule exempts that."""
-    setting = setting_for(config := call.caller.config, name)
-    return setting.prefix if setting and not Readers(config).is_open(name_of(name)) else None
+    """Return the folder whose password setting covers a file or folder, unless a rule exempts any of that."""
+    if (setting := setting_for(call.caller.config, name)) is None:
+        return None
+    survey = Survey(call.caller.config)
+    if name.endswith("/"):
+        return None if with_addresses(survey, PasswordInfo(name, "", False, 0.0)).exempt else setting.prefix
+    return None if survey.readers.is_open(name) else setting.prefix
 
 
 async def _granted_document(call: Call, folder: str) -> Document:
