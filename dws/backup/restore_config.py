@@ -645,6 +645,7 @@ class ConfigRestore:
             "Object Lock": (own.object_lock, saved.object_lock),
             "lifecycle rules": (own.lifecycle, saved.lifecycle),
             "CORS rules": (own.cors, saved.cors),
+            "public access block": (own.access_block, saved.access_block),
         }
         return ", ".join(label for label, (now, before) in settings.items() if before and not now)
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.config.change import CHANGE, Change, World
+from dws.config.change import CHANGE, KEEP, Change, World
 from dws.config.changing import change, read_world
 from dws.config.entries import entry
 from dws.errors import BadName, BadRequest, Conflict, Refused
@@ -79,7 +79,8 @@ class BucketCalls(ConfigCalls):
             allows_compliance: True if keys other than admin keys may lock versions in compliance mode.
             retention_max_s: The longest retention for S3 clients and the write role. 0 removes the limit.
             by_owner: As for `remove_bucket`.
-            allow_public: Do not raise Unsafe if this publishes hidden files, or ignores passwords in files.
+            allow_public: Do not raise Unsafe if this ignores the passwords in files, and write the mark if
+                it opens what a domain guards.
             allow_secret: The secret files that may become public, by their paths within the bucket.
             allow_losses: Do not raise Unsafe if a new rule expires old files that no history keeps.
             clear_access_block: Remove its S3 public access block. This alone publishes nothing.
@@ -108,7 +109,10 @@ class BucketCalls(ConfigCalls):
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, asked, world.config.buckets, world.now)
         consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)
-        await change(self, world, [setting_change(world, bucket)], by, consent)
+        if (wanted := setting_change(world, bucket)).action == KEEP and public is False:
+            # A restore replaces a bucket's default settings, unless the audit log shows that they were chosen.
+            wanted = wanted._replace(action=CHANGE, entry=entry("bucket set", name, "private"))
+        await change(self, world, [wanted], by, consent)
         return bucket
 
     async def remove_bucket(self, name: str, *, by: str = "", by_owner: bool = False) -> BucketInfo:

@@ -318,7 +318,7 @@ def _is_of_one_domain(plan: Plan) -> bool:
 
 async def _protects(client: ClientCalls, change: Change) -> bool:
     """Return True if a host that lacks a change would go on serving something that the change has closed."""
-    old, new, is_repeated = change.old, change.new, change.action == KEEP
+    old, new, is_repeated = change.old, change.new, change.old == change.new
     if change.action == MARK:
         return False
     if isinstance(new, Bucket) and not new.removed_at:
