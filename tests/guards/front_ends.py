@@ -181,6 +181,13 @@ class Command(FrontEnd):
     def add_proxy(self, host):
         self.dws("proxy", "add", f"{self.scene.host(host)}/api", self.scene.upstream(host))
 
+    def add_mark(self, host, path):
+        self.dws("mark", "add", self.scene.host(host) + path)
+
+    def remove_mark(self, host):
+        [mark] = self.scene.state.rules(host, "mark")
+        self.dws("mark", "rm", self.scene.host(host) + mark.path)
+
     def set_password(self, folder):
         self.dws("password", "set", self.root + folder, USER, "--hash", HASH, "--allow-losses")
 

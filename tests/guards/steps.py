@@ -95,6 +95,8 @@ def drawn_step(random, state):
         (2, _SETTINGS, "set_public", pick(["", "/*"])),
         (2, [S3, FILE], "set_public", pick(["/*", "/docs/*", "/*.pdf", "/.config/*"])),
         (1, [FILE], "set_marks", pick([(), ("/",), ("/staff/",), ("/docs/",)])),
+        (1, [COMMAND], "add_mark", host, pick(["/", "/staff", "/docs", "/.config"])),
+        (4, [COMMAND], "remove_mark", host),
         (2, _CONTENT, "undo", random.randint(1, 3)),
     ]
     if state.is_deployed:
@@ -116,6 +118,8 @@ def drawn_step(random, state):
             (1, [COMMAND, CONSOLE], "set_headers", locked),
             (1, [COMMAND, CONSOLE], "set_redirects", gone),
         ]
+    if not state.domains:
+        choices.append((20, [FILE], "add_domain", new_host, (drawn_rule(random, new_host),)))
     [(_, front_ends, kind, *arguments)] = random.choices(choices, [it[0] for it in choices])
     front_end = pick(front_ends)
     prunes = front_end != FILE or random.random() < 0.7
@@ -227,6 +231,19 @@ class Effects:
         rules = [new if it == old else it for it in domain.rules] if old else [*domain.rules, new]
         verdict = OPEN_QUESTION if old and old.kind in FILTERS else HARMLESS
         return self.domains({host: domain._replace(rules=in_order(filter(None, rules)))}, verdict)
+
+    def add_mark(self, host, path):
+        require(not self.step.insists and not self.state.rules(host, "mark"))
+        return self.change_rule(host, None, Rule("mark", path))
+
+    def remove_mark(self, host):
+        """This command is meant to close an address, which only an upstream prevents."""
+        marks = self.state.rules(host, "mark")
+        require(not self.step.insists and len(marks) == 1)
+        after, verdict = self.change_rule(host, marks[0], None)
+        if any(after.is_withheld(host, it) for it in model.UPSTREAM_NAMES):
+            return after, worst(verdict, OPEN_QUESTION)
+        return after, HARMLESS
 
     def set_password(self, folder):
         after = replace(self.state, passwords=self.state.passwords | {folder})

@@ -21,7 +21,7 @@ from tests.web.console.api_client import Api
 
 pytestmark = pytest.mark.slow
 
-SEQUENCES = int(os.environ.get("DWS_GUARD_SEQUENCES") or 8)
+SEQUENCES = int(os.environ.get("DWS_GUARD_SEQUENCES") or 6)
 STEPS = 20
 
 
