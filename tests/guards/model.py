@@ -125,7 +125,7 @@ class State:
         """Return True if the visitor gets the file or the upstream's response at this address."""
         if not self.path(address, name) or (address == S3 and self.is_deployed):
             return False
-        spelled = self.marks_of(address, name) + [self.public] * (address not in self.domains)
+        spelled = self.marks_of(address, name) + [self.public] * fnmatchcase(name, self.public)
         if is_hidden(name) and name not in self.content.named and not any(map(is_hidden, spelled)):
             return False
         visitor = STRANGER if address == S3 else visitor
@@ -146,9 +146,8 @@ class State:
 
 def judge_settings(before, after):
     """Return the verdict on a change of the configuration. Its review need not read the rule files."""
-    bare = [replace(it, content=Content({})) for it in (before, after)]
     names = {*before.content.files, *UPSTREAM_NAMES}
-    verdict = _judge_settings(*bare, names)
+    verdict = _judge_settings(*(replace(it, content=Content({})) for it in (before, after)), names)
     return verdict if verdict == _judge_settings(before, after, names) else OPEN_QUESTION
 
 

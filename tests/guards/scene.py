@@ -99,7 +99,7 @@ class Scene(ExitStack):
     Attributes:
         past: The moments just before the changes of the content.
         releases: The releases that were active before the present one.
-        seen: Counts the verdicts, and the ways of reading that gave a visitor something.
+        seen: Counts the verdicts, and the ways of reading that gave a visitor something. The test prints it.
     """
 
     def __init__(self, cluster, api, s3, directory, is_deployed):

@@ -81,6 +81,7 @@ def test_gateway_serves_what_the_model_allows_and_only_unsafe_steps_are_refused(
     is_deployed = number % 3 == 2
     with new_scene(is_deployed) as scene:
         steps, fault = first_fault(scene, drawn_steps(Random(f"{seed} {number}"), scene))
+    print(dict(scene.seen))
     if fault:
         steps, fault = shortened(new_scene, is_deployed, steps, fault)
         start = f"In a private bucket with {'a deployed site' if is_deployed else 'stored files'}:"
