@@ -11,7 +11,7 @@ A restored bucket deletes nothing that its folder already has, and its history b
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from itertools import chain, islice
 from typing import Final
@@ -48,6 +48,8 @@ from dws.protocol.names import (
     parse_version,
 )
 from dws.routing.proxies import all_relayed
+from dws.routing.shared_upstreams import open_doors, pairs_by_port, share_upstream
+from dws.routing.survey import Survey
 from dws.runtime.spill import SpilledList, difference
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
@@ -77,6 +79,7 @@ from dws.tenancy.records import (
     protects_pages,
     setting_of,
 )
+from dws.tenancy.records.buckets import BLOCK_POLICY, RESTRICT
 from dws.tenancy.records.kind import REQUIRED, Effect
 from dws.tenancy.records.passwords import password_in
 from dws.tenancy.records.registry import (
@@ -225,6 +228,7 @@ class ConfigRestore:
                 text = "a lifecycle rule whose date has passed would at once remove restored files such as"
                 remedy = f"remove that rule from the bucket {name!r}, or name other folders to restore"
                 yield Hazard(ErrorReason.LOSS, text, sorted(set(due.values())), remedy)
+        yield from self._guard_hazards(live, current)
         if job.archive.cluster(job.backup) == job.status.cluster.hex():
             return  # The backup's domains were made for this cluster's folders.
         for host, domain in self._saved_config.domains.items():
@@ -235,6 +239,24 @@ class ConfigRestore:
                         f"the backup's domain {host} would publish private files that are not in the backup"
                     )
                     yield exposure(text, "move them first", own)
+
+    def _guard_hazards(self, live: ClusterConfig, current: Container[str]) -> Iterator[Hazard]:
+        """Yield a hazard if a missing domain or proxy would get around a protection that the cluster has."""
+        saved = self._saved_config.records.items()
+        wanted = (it for page, it in saved if page not in current and self._job.is_wanted(page))
+        missing = [it for it in wanted if isinstance(it, Domain | Proxy | SitePassword)]
+        after, remedy = live.with_records(*missing), "name other folders to restore"
+        hosts = {it.host for it in missing if not isinstance(it, SitePassword)}
+        domains = (it for it in missing if isinstance(it, Domain) and not it.removed_at)
+        buckets = {it.host: live.buckets.get(top_folder(it.prefix), DEFAULTS) for it in domains}
+        if blocked := sorted(host for host, it in buckets.items() if it.blocks(BLOCK_POLICY, RESTRICT)):
+            text = "a public access block forbids these domains of the backup"
+            yield Hazard(ErrorReason.EXPOSURE, text, blocked, f"clear the block, or {remedy}")
+        pairs = [it for it in pairs_by_port(live, after, hosts) if share_upstream(it, {})]
+        doors = {str(it) for it, _ in open_doors(Survey(live), Survey(after), pairs) if it.host in hosts}
+        if doors:
+            text = "these addresses of the backup would open an upstream that a domain guards"
+            yield exposure(text, remedy, sorted(doors))
 
     def _own_pages_behind(self, domain: Domain, live: ClusterConfig, records: Iterable[Record]) -> list[str]:
         """Return a few private pages that a restored domain would publish, but that are not in the backup."""

@@ -137,9 +137,9 @@ def losses(before: Readers, after: Readers, places: Iterable[Place]) -> dict[Pla
     for place in places:
         if place.host == CONSOLE_DOMAIN:
             # The console answers every path, with or without this domain.
-            was, way = (it.way(place.host, place.sample) for it in (before, after))
-            if was.guards and not (_exists(after, place.host) and way.guards):
-                found[place] = way
+            was, now = (it.way(place.host, place.sample) for it in (before, after))
+            if was.guards and not (_exists(after, place.host) and now.guards):
+                found[place] = now
         methods = {"GET", "POST"}.union(*(it.rule.methods for it in before.table(place.host).rules.all))
         for method in sorted(methods) if _exists(after, place.host) else ():
             if (way := open_way(after, place, method)) and _was_guarded(before, after, way, method):

@@ -480,7 +480,7 @@ def _folder(info: BucketInfo) -> str:
 
 
 def _anyone(folder: str, passwords: list[PasswordInfo]) -> str:
-    is_protected = any(folder.startswith(it.prefix) and not it.previews for it in passwords)
+    is_protected = any(folder.startswith(it.prefix) and not (it.previews or it.exempt) for it in passwords)
     return "anyone with the password" if is_protected else "anyone"
 
 

@@ -38,3 +38,15 @@ def test_proxies_are_restored_unless_their_domain_has_changed(
     client.add_domain("git.test", to="/blog")
     assert "the proxy git.test is not restored" in running.command("restore", tmp_path, check=False).stderr
     assert [it.name for it in client.proxies()] == ["shop.test/api"]
+
+
+def test_restored_proxy_does_not_open_an_upstream_that_has_been_guarded_since(
+    running: NodeCluster, client: Client, tmp_path: Path
+) -> None:
+    client.add_proxy("old.test", [":3000"])
+    back_up(running, tmp_path)
+    wipe(client, CONFIG_PREFIX)
+    client.add_proxy("new.test", [":3000"])
+    client.set_password("new.test/admin", "ann", "secret")
+    assert "old.test/admin/*" in running.command("restore", tmp_path, check=False).stderr
+    assert [it.name for it in client.proxies()] == ["new.test"]
