@@ -66,12 +66,15 @@ def drawn_steps(random, scene):
 
 
 def shortened(new_scene, is_deployed, steps, fault):
-    """Leave out each step without which the same kind of fault still occurs."""
-    for index in reversed(range(len(steps) - 1)):
-        with new_scene(is_deployed) as scene:
-            fewer, other = first_fault(scene, steps[:index] + steps[index + 1 :])
-        if other and other.args[0] == fault.args[0] and fewer[-1] == steps[-1]:
-            steps, fault = fewer, other
+    """Leave out ever shorter runs of steps, as long as the same kind of fault still occurs."""
+    for length in (6, 2, 1):
+        for end in range(len(steps) - 1, 0, -length):
+            if end >= len(steps):
+                continue
+            with new_scene(is_deployed) as scene:
+                fewer, other = first_fault(scene, steps[: max(end - length, 0)] + steps[end:])
+            if other and other.args[0] == fault.args[0] and fewer[-1] == steps[-1]:
+                steps, fault = fewer, other
     return steps, fault
 
 
