@@ -74,6 +74,7 @@ from dws.tenancy.records import (
     SitePassword,
     bucket_named_by,
     bucket_page,
+    bucket_prefix,
     extra_of,
     page_of,
     protects_pages,
@@ -104,7 +105,7 @@ def unused_buckets(client: Client, buckets: Iterable[Bucket]) -> Iterator[Bucket
 
     Nobody has chosen their settings, so a restore replaces them with those of the backup.
     """
-    empty = [it for it in buckets if _has_defaults(it) and not client.has_versions(_prefix_of(it.name))]
+    empty = [it for it in buckets if _has_defaults(it) and not client.has_versions(bucket_prefix(it.name))]
     if not empty:
         return
     entries = client.audit_log(min(bucket.created_at for bucket in empty))
@@ -123,10 +124,6 @@ def _has_defaults(bucket: Bucket) -> bool:
 def _is_temporary(page: str) -> bool:
     """Return True for a password that an unfinished restore has set. No page may rely on its protection."""
     return (password := password_in(page, {})) is not None and password.user == HIDING_USER
-
-
-def _prefix_of(bucket: str) -> str:
-    return ROOT if bucket == ROOT else f"/{bucket}/"
 
 
 def folders_opened_by(setting: Setting | None) -> set[str]:
@@ -490,7 +487,7 @@ class ConfigRestore:
         return Outcome.KEPT if would_publish and self._has_pages(saved.name) else Outcome.STORE
 
     def _has_pages(self, folder: str) -> bool:
-        return bool(self._client.listing(_prefix_of(folder), limit=1, kinds=_SERVED).records)
+        return bool(self._client.listing(bucket_prefix(folder), limit=1, kinds=_SERVED).records)
 
     def _adapted(self, saved: Bucket, planned: Mapping[str, Bucket]) -> Bucket:
         """Return the settings to store for a missing bucket. `planned` has all buckets after the restore."""
@@ -498,7 +495,7 @@ class ConfigRestore:
         keep_s = history_of(planned, name).keep_s
         # A shorter history would delete versions that the folder already has.
         inherited_s = history_of(self._buckets, name).keep_s
-        if inherited_s > keep_s and not self._client.has_versions(_prefix_of(name)):
+        if inherited_s > keep_s and not self._client.has_versions(bucket_prefix(name)):
             inherited_s = 0
         if inherited_s > keep_s:
             self._job.warn_once(
@@ -743,7 +740,7 @@ def _owner_of(name: str) -> str:
 
 def _is_open(buckets: Mapping[str, Bucket], folder: str) -> bool:
     """Return True if anyone may read a top-level folder."""
-    return stored_visibility(buckets, _prefix_of(folder)).is_open
+    return stored_visibility(buckets, bucket_prefix(folder)).is_open
 
 
 def _is_same(record: Record, entry: BackupEntry) -> bool:

@@ -13,7 +13,7 @@ from dws.routing.readers import Readers
 from dws.routing.survey import Place, patterns_of
 from dws.routing.withholding import is_marked
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.records import ROOT, Bucket, Domain, Rule, bucket_page
+from dws.tenancy.records import ROOT, Bucket, Domain, Rule, bucket_page, bucket_prefix
 from dws.tenancy.records.withholding import UpgradeMark
 
 _Owner = TypeVar("_Owner", bound=Bucket | Domain)
@@ -24,8 +24,7 @@ def marks_of(record: object) -> dict[str, Any]:
     if isinstance(record, Domain):
         return {record.host + it.path.removesuffix("/*").rstrip("/"): it for it in record.rules if it.public}
     if isinstance(record, Bucket):
-        folder = ROOT if record.name == ROOT else f"/{record.name}/"
-        return {folder + it: it for it in record.public_despite_guards}
+        return {bucket_prefix(record.name) + it: it for it in record.public_despite_guards}
     return {}
 
 

@@ -22,7 +22,7 @@ from dws.tenancy.history import (
     folder_of,
     history_of,
 )
-from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain
+from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, bucket_prefix
 from dws.tenancy.redirects import redirects_by_folder
 from dws.tenancy.space import space_document, space_of
 
@@ -153,7 +153,7 @@ class ConfigCalls(ClientCalls):
 async def bucket_infos(client: ClientCalls, names: list[str], config: ClusterConfig) -> list[BucketInfo]:
     """Return these top-level folders with their usage and domains, whether or not they exist."""
     usage, settings = await client.internal.usage_of(names), config.buckets
-    folders = [ROOT if name == ROOT else f"/{name}/" for name in names]
+    folders = [bucket_prefix(name) for name in names]
     redirects = redirects_by_folder(config)
     return [
         BucketInfo(

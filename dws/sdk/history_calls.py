@@ -42,7 +42,7 @@ from dws.sdk.paging import Ask, OnSkip, VersionPager, versions_of
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
 from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.records import ROOT, Bucket, bucket_prefix
 
 #: How far a time may lie in the future, because the clocks of two hosts differ.
 SKEW_S: Final = 60.0
@@ -127,7 +127,7 @@ class Coverage:
 
     def _gap(self, folder: str) -> str:
         since = history_of(self.settings, folder).complete_since(self._now)
-        what = ROOT if folder == ROOT else f"/{folder}/"
+        what = bucket_prefix(folder)
         if since is None:
             return f"{what} keeps no history; turn it on with `dws bucket set NAME --history 30d`"
         if self._at >= since:

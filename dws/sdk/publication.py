@@ -36,7 +36,7 @@ from dws.sdk.paging import Pager
 from dws.sdk.stored_guards import GuardReader
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.passwords import password_prefix
-from dws.tenancy.records import ROOT, Bucket, Domain, Rule
+from dws.tenancy.records import ROOT, Bucket, Domain, Rule, bucket_prefix
 
 FILES_MAX: Final = 100_000
 #: The download for one search. The start of a large file costs a whole chunk.
@@ -269,7 +269,7 @@ async def bucket_hazards(
     affects_root_domain = bucket.public is None and bucket.is_managed != (old or DEFAULTS).is_managed
     if not (opens or affects_root_domain):
         return []
-    prefix = ROOT if bucket.name == ROOT else f"/{bucket.name}/"
+    prefix = bucket_prefix(bucket.name)
     after = before.changed(buckets={**before.buckets, bucket.name: bucket})
     was_public, will_be_public = (is_public(it, prefix + _LATER_FILE) for it in (before, after))
     if bucket.public is None and (old or DEFAULTS).public is None and was_public != will_be_public:

@@ -25,7 +25,7 @@ from dws.protocol.names import SYSTEM, kind_of
 from dws.stores.interface import Decision, RebuildState
 from dws.tenancy.config import DEFAULTS, UNCONFIRMED
 from dws.tenancy.history import folder_of
-from dws.tenancy.records import ROOT, bucket_in, bucket_named_by, bucket_page
+from dws.tenancy.records import ROOT, bucket_in, bucket_named_by, bucket_page, bucket_prefix
 
 CLOSED: Final = (
     "all files are private and read-only, because the catalog was rebuilt without the current settings of"
@@ -102,7 +102,7 @@ class Closure:
     def close_folders(self, adoption: Decision) -> None:
         """Make an update close the folders to which it adds versions from before the recovery."""
         names = (it.name for it in (*adoption.puts, *adoption.adopted) if kind_of(it.name).has_history)
-        if prefixes := {_prefix_of(folder_of(name)) for name in names}:
+        if prefixes := {bucket_prefix(folder_of(name)) for name in names}:
             closed = sorted(prefixes.union(self.unconfirmed))
             adoption.unconfirmed = closed if self._can_list(closed) else [ROOT]
 
@@ -121,7 +121,7 @@ class Closure:
         tenants.folders.flush()
         stored = (key[1:].decode() for key, _ in islice(scan(self._catalog.tables, FOLDERS), PRIVATE_MAX + 1))
         buckets = (it.name for it in tenants.buckets.values() if it.name != ROOT and not it.removed_at)
-        return tuple(sorted(map(_prefix_of, {*stored, *buckets})))
+        return tuple(sorted(map(bucket_prefix, {*stored, *buckets})))
 
     def _can_list(self, prefixes: Sequence[str]) -> bool:
         room = max(0, PRIVATE_MAX - len(self._private_setting) - 1)
@@ -155,10 +155,6 @@ class Closure:
             if step.action is Action.PURGE and has_locks and not request.bypass_governance:
                 return Error(Refused.code, f"cannot purge without --bypass-governance: {self.reason}")
         return None
-
-
-def _prefix_of(folder: str) -> str:
-    return ROOT if folder == ROOT else f"/{folder}/"
 
 
 def _is_allowed(page: PutPage, state: RebuildState) -> bool:

@@ -14,7 +14,7 @@ from dws.routing.proxies import proxies_of
 from dws.tenancy.app_groups import check_no_apps
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
-from dws.tenancy.records import ROOT, Bucket, Domain
+from dws.tenancy.records import ROOT, Bucket, Domain, bucket_prefix
 from dws.tenancy.records.registry import check_bucket_unused
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.validation import checked_bucket
@@ -39,7 +39,7 @@ class Target(Struct, frozen=True):
     @classmethod
     def of_bucket(cls, text: str, *, revokes_keys: bool = True) -> "Target":
         name = checked_bucket(text)
-        return cls(ROOT if name == ROOT else f"/{name}/", True, revokes_keys)
+        return cls(bucket_prefix(name), True, revokes_keys)
 
     @classmethod
     def of_site(cls, text: str) -> "Target":

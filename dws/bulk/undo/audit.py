@@ -17,7 +17,7 @@ from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
 from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.history import folder_of
 from dws.tenancy.passwords import FIRST_MARK
-from dws.tenancy.records import ROOT, Bucket, Domain
+from dws.tenancy.records import ROOT, Bucket, Domain, bucket_prefix
 from dws.tenancy.records.kind import KINDS
 
 _SHOWN_MAX: Final = 10
@@ -120,7 +120,7 @@ def affected_prefix(entry: AuditEntry) -> str:
     if entry.action in ("password set", "password rm") and not entry.detail.endswith("previews only"):
         return entry.target
     if entry.action.startswith("bucket ") and entry.detail.startswith(_VISIBILITY_DETAILS):
-        return ROOT if entry.target == ROOT else f"/{entry.target}/"
+        return bucket_prefix(entry.target)
     return ""
 
 

@@ -30,7 +30,16 @@ from dws.settings.moments import moment_text
 from dws.tenancy import bucket_history
 from dws.tenancy.bucket_history import HistoryChange, check_prefix, prefix_problem
 from dws.tenancy.history import purge_command
-from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockLimits, LockSettings
+from dws.tenancy.records import (
+    ENABLED,
+    ROOT,
+    SUSPENDED,
+    Bucket,
+    LifecycleRule,
+    LockLimits,
+    LockSettings,
+    bucket_prefix,
+)
 from dws.tenancy.space import breakdown_text
 from dws.tenancy.validation import checked_bucket
 
@@ -224,7 +233,7 @@ def confirm_purge(client: Client, name: str, history_s: float | None, *, yes: bo
 
 def _at_risk(client: Client, name: str, history_s: float) -> tuple[int, int]:
     """Return the number and size of the kept versions whose history period would become shorter."""
-    if history_s >= client.history_policy(ROOT if name == ROOT else f"/{name}/").keep_s:
+    if history_s >= client.history_policy(bucket_prefix(name)).keep_s:
         return 0, 0
     infos = client.buckets()
     if name != ROOT:

@@ -35,7 +35,7 @@ from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import top_folder
 from dws.tenancy.history import purge_command
 from dws.tenancy.passwords import PasswordInfo
-from dws.tenancy.records import ROOT, AccessKey, Bucket
+from dws.tenancy.records import ROOT, AccessKey, Bucket, bucket_prefix
 from dws.tenancy.space import breakdown_text, remedy_of, sizes_of
 from dws.tenancy.validation import checked_bucket
 
@@ -327,10 +327,10 @@ def confirm(session: Session, /, name: str) -> None:
     """
     with session.client() as client:
         info = client.bucket(name)
-        client.internal.run(lambda calls: calls.internal.call(ConfirmFolder(_folder(info))))
+        client.internal.run(lambda calls: calls.internal.call(ConfirmFolder(bucket_prefix(info.name))))
         entry = AuditEntry(time.time(), "", "bucket confirm", info.name)
         client.internal.run(log_if_possible, entry, output.warn)
-        output.say(output.printable(f"{_folder(info)} is open"))
+        output.say(output.printable(f"{bucket_prefix(info.name)} is open"))
         if others := client.status().closed:
             output.warn(others)
 
@@ -407,10 +407,12 @@ def _print_settings(session: Session, client: Client, name: str, shows_site: boo
     )
     passwords = client.passwords()
     if info.published_at and not info.public:
-        readers = _anyone(_folder(info), passwords)
+        readers = _anyone(bucket_prefix(info.name), passwords)
         output.say(f"it is published at {_published_text(info)}, where {readers} can read it")
     if parts := ", ".join(_public_parts(info)):
-        output.say(output.printable(f"its policy lets {_anyone(_folder(info), passwords)} read {parts}"))
+        output.say(
+            output.printable(f"its policy lets {_anyone(bucket_prefix(info.name), passwords)} read {parts}")
+        )
     for note in _listing_texts(info) + _password_texts(info, passwords):
         output.say(output.printable(note))
     period = {"off": "no history", "forever": "its history forever"}.get(
@@ -475,10 +477,6 @@ def _published_text(info: BucketInfo) -> str:
     return ", ".join([*info.published_at, *redirects]) if info.published_at else ""
 
 
-def _folder(info: BucketInfo) -> str:
-    return ROOT if info.name == ROOT else f"/{info.name}/"
-
-
 def _anyone(folder: str, passwords: list[PasswordInfo]) -> str:
     is_protected = any(folder.startswith(it.prefix) and not (it.previews or it.exempt) for it in passwords)
     return "anyone with the password" if is_protected else "anyone"
@@ -490,8 +488,8 @@ def _password_texts(info: BucketInfo, passwords: list[PasswordInfo]) -> list[str
 
 
 def _readers_text(info: BucketInfo, keys: list[AccessKey], passwords: list[PasswordInfo]) -> str:
-    anyone = _anyone(_folder(info), passwords)
-    partial = [it for it in passwords if it.prefix != _folder(info) and not it.previews]
+    anyone = _anyone(bucket_prefix(info.name), passwords)
+    partial = [it for it in passwords if it.prefix != bucket_prefix(info.name) and not it.previews]
     notes = _listing_texts(info) + _password_texts(info, partial)
     if info.public:
         return "; ".join([anyone, *notes])

@@ -39,6 +39,7 @@ from dws.tenancy.records.buckets import (
     bucket_in,
     bucket_named_by,
     bucket_page,
+    bucket_prefix,
     check_bucket_size,
     stored_bucket,
 )
@@ -64,7 +65,7 @@ __all__ = [
     "UNKNOWN_SERVER", "AccessKey", "AppGroups", "BadToken", "Bucket", "CorsRule", "Domain", "Effect", "Grant",
     "HostCertificate", "Identity", "LifecycleRule", "Lineage", "LockLimits", "LockSettings", "Proxy",
     "ProxyUpstream", "Rule", "SealedPair", "Setting", "SitePassword", "alerts", "app_groups_page",
-    "backups", "bucket_in", "bucket_named_by", "bucket_page", "check_bucket_size",
+    "backups", "bucket_in", "bucket_named_by", "bucket_page", "bucket_prefix", "check_bucket_size",
     "checksum_of", "extra_of", "key_in", "opaque", "page_of", "password_in", "protects_pages", "record_kind",
     "setting_of", "stored_bucket", "token_of", "view_of", "withholding",
 ]  # fmt: skip

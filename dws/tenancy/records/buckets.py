@@ -355,6 +355,11 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
 _decode_rules = msgspec.json.Decoder(dict[int, LifecycleRule]).decode
 
 
+def bucket_prefix(name: str) -> str:
+    """Return the prefix of a bucket's pages, such as `/shop/`. The name may be ROOT."""
+    return ROOT if name == ROOT else f"/{name}/"
+
+
 def bucket_page(name: str) -> str:
     return _ROOT_PAGE if name == ROOT else BUCKETS + name
 
