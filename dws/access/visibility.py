@@ -99,11 +99,10 @@ def is_listable(config: ClusterConfig, name: str) -> bool:
 def published_at(config: ClusterConfig, folder: str) -> list[str]:
     """Return the domains on which anyone can read at least a part of a folder. `/` means top-level files."""
     hosts = []
-    for top in {top_folder(folder), ""}:
-        for domain in config.domains_by_folder.get(top, ()):
-            outer, inner = sorted((folder, domain.prefix))
-            if inner.startswith(outer) and visibility(config, inner, domain.host).is_open:
-                hosts.append(domain.host)
+    for domain in config.domains_near(folder):
+        outer, inner = sorted((folder, domain.prefix))
+        if inner.startswith(outer) and visibility(config, inner, domain.host).is_open:
+            hosts.append(domain.host)
     return sorted(hosts)
 
 
@@ -124,9 +123,9 @@ def is_published(config: ClusterConfig, site: str) -> bool:
 
 def is_public(config: ClusterConfig, name: str, added_before: float = inf) -> bool:
     """Return True if anyone can read a page at a gateway, or on a domain that was added before a time."""
-    domains = (it for top in (top_folder(name), "") for it in config.domains_by_folder.get(top, ()))
     return visibility(config, name).is_open or any(
-        it.created_at < added_before and visibility(config, name, it.host).is_open for it in domains
+        it.created_at < added_before and visibility(config, name, it.host).is_open
+        for it in config.domains_near(name)
     )
 
 

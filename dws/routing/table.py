@@ -17,7 +17,7 @@ from dws.access.password_settings import Settings
 from dws.protocol.urls import is_content, is_reserved
 from dws.routing.proxies import preceded_rule
 from dws.routing.rules import NO_DOMAIN_RULES, RuleSet, rule_source
-from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.previews import PreviewHost, parse_preview_host
 from dws.tenancy.records import Domain, Proxy
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
@@ -166,7 +166,7 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
         and all(prefix == f"{root}/" for prefix, _ in scopes)
         and all(it.rule.path == "/*" and not (it.exceptions or it.rule.has_action) for it in rules.all)
     )
-    nearby = (it for top in {top_folder(root), ""} for it in config.domains_by_folder.get(top, ()))
+    nearby = config.domains_near(root)
     has_neighbors = has_folder and (any(it is not domain for it in nearby) if root else bool(config.domains))
     return RouteTable(
         config, host if domain else "", domain, preview, root, has_folder, _is_public(config, domain, root),

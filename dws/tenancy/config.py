@@ -416,6 +416,10 @@ class ClusterConfig:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
         return self.domains_by_name.get(host) or self.domains_by_name.get(wildcard_for(host))
 
+    def domains_near(self, name: str) -> Iterator[Domain]:
+        """Yield the domains that may serve a page or folder: those of its top-level folder, and of `/`."""
+        return (it for top in {top_folder(name), ""} for it in self.domains_by_folder.get(top, ()))
+
     def host_serving(self, prefix: str) -> str:
         """Return the last host name, in name order, of the domains that serve exactly this prefix, or ""."""
         nearby = self.domains_by_folder.get(top_folder(prefix), ())

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from dws.errors import BadName
 from dws.primitives.stored_times import credible
 from dws.protocol.releases import Release, SiteState
-from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT, Domain
 
 #: The name of the query parameter, and of the cookie, that has a preview's secret.
@@ -72,8 +72,7 @@ def parse_preview_host(config: ClusterConfig, host: str) -> PreviewHost | None:
     site = _configured_sites(config).get(suffix, spelled) if suffix.startswith("--") else spelled
     if _suffix(site) != suffix:
         return None
-    nearby = (it for top in (top_folder(site), "") for it in config.domains_by_folder.get(top, ()))
-    serving = (it for it in nearby if f"{site}/".startswith(it.prefix))
+    serving = (it for it in config.domains_near(site) if f"{site}/".startswith(it.prefix))
     return PreviewHost(host, site, max(serving, key=lambda it: len(it.prefix), default=None))
 
 
