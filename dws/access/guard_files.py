@@ -10,10 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from typing import Final, TypeVar
 
-from dws.access.basic_auth import (
-    PASSWORD_FILES,
-    Passwords,
-)
+from dws.access.basic_auth import PASSWORD_FILES, Passwords
 from dws.access.netlify_toml import stored_passwords
 from dws.access.site_rules import Rules
 from dws.protocol.names import (

@@ -67,13 +67,13 @@ def parsed_passwords(files: Mapping[str, bytes | None]) -> dict[str, Passwords]:
 
 def sample_names(files: PasswordFiles) -> set[str]:
     """Return a page name for each rule of some files that sets or lifts a password."""
-    rules = as_headers({name: data for name, data in files.items() if is_password_file(name)}).items()
+    rules = as_headers(files).items()
     return {guarded_prefix(name) + path[1:] for name, data in rules for path in ("/*", *sample_paths(data))}
 
 
 def password_layout(files: PasswordFiles) -> list[tuple[str, str, bool]]:
     """Return the file and path of each password rule, and whether it is an exemption, in their order."""
-    rules = sorted(as_headers({name: data for name, data in files.items() if is_password_file(name)}).items())
+    rules = sorted(as_headers(files).items())
     lines = ((name, it) for name, data in rules for it in _lines(decode_text(data)) if it.sample)
     return [(name, it.pattern, "!" in it.text.partition(":")[0]) for name, it in lines]
 
@@ -115,7 +115,7 @@ def second_password_hazards(prefixes: Collection[str]) -> list[Hazard]:
 def as_headers(files: PasswordFiles) -> dict[str, bytes]:
     """Return one `_headers` file for each folder. It starts with the passwords of a stored `netlify.toml`."""
     joined: dict[str, bytes] = {}
-    for name in sorted(files, key=is_headers_file):
+    for name in sorted(filter(is_password_file, files), key=is_headers_file):
         data = decode_text(files[name]).encode() if is_headers_file(name) else password_headers(files[name])
         target = guarded_prefix(name) + HEADERS
         joined[target] = joined.get(target, b"") + data
@@ -239,8 +239,7 @@ def with_live_passwords(live: PasswordFiles, old: PasswordFiles) -> dict[str, by
 
     A path that has no password now gets its old one. Invalid rules are not copied.
     """
-    auth, changed = parsed_passwords(live), {}
-    headers = as_headers({name: live[name] for name in auth})
+    auth, headers, changed = parsed_passwords(live), as_headers(live), {}
 
     def is_valid(folder: str, path: str) -> bool:
         return not ((rule := _rule_for(auth, folder + path)) and rule.error)

@@ -103,13 +103,8 @@ class Review:
         *,
         is_strict: bool = False,
     ) -> None:
-        self._client, self.config, self._apps, self._new, self._is_strict = (
-            client,
-            config,
-            apps,
-            new,
-            is_strict,
-        )
+        self._client, self.config, self._apps = client, config, apps
+        self._new, self._is_strict = new, is_strict
         self._reader = GuardReader(client, config.buckets, new.origins)
         self._before = self._after = Readers(config, {}, apps)
 
@@ -226,11 +221,9 @@ class Review:
 
     async def second_passwords(self) -> list[Hazard]:
         """Return a hazard if visitors would need both a new rule file's password and a password setting."""
-        now = await self._reader.current_above(filter(is_password_file, self._new.uploaded))
-        before = await self._reader.contents(now)
-        after = await self._reader.contents({**now, **self._new.versions}, self._new.uploaded)
-        doubled = under_two_passwords(self.config, after) - under_two_passwords(self.config, before)
-        return second_password_hazards(doubled)
+        readers = await self.readers(filter(is_password_file, self._new.uploaded))
+        before, after = (under_two_passwords(self.config, it.files) for it in readers)
+        return second_password_hazards(after - before)
 
     async def unseen(self, names: Iterable[str], within: str = "") -> list[Hazard]:
         """Return a hazard if visitors get a deployed release instead of some of these pages.

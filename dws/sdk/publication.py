@@ -9,8 +9,9 @@ from os.path import commonprefix
 from posixpath import commonpath
 from typing import Final, NamedTuple, Self
 
-from dws.access.guard_files import is_password_file, passwords_in
+from dws.access.guard_files import is_password_file
 from dws.access.hidden_files import is_named
+from dws.access.password_lines import parsed_passwords
 from dws.access.password_settings import setting_for
 from dws.access.path_patterns import Pattern
 from dws.access.public_access import PublicAccess
@@ -371,9 +372,7 @@ async def _ignored_passwords(client: ClientCalls, served: Served, names: list[st
     # The rules of a release apply in every bucket.
     found = await client.stat([it for it in names if is_password_file(it) and served.is_stored(it)])
     rules = await GuardReader(client, {}).contents({it.record.name: it.record.version for it in found if it})
-    if not (
-        files := sorted(it for it, data in rules.items() if data is None or passwords_in(it, data).folders)
-    ):
+    if not (files := sorted(name for name, it in parsed_passwords(rules).items() if it.folders)):
         return []
     text = (
         "the bucket would be readable but not a site, so the passwords in these files would protect nothing"
