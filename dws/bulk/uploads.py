@@ -15,7 +15,6 @@ from dws.client.results import OnProgress, UploadResult
 from dws.hazards import Consent, Hazard, require_accepted, unaccepted
 from dws.primitives.plurals import names_text
 from dws.routing.readers import Readers
-from dws.routing.withholding import HIDDEN_FILE
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import LocalPath, checked_directory
 from dws.sdk.inputs.file_scan import (
@@ -83,9 +82,7 @@ class Upload(FileChange, kw_only=True):
 
 def withheld_unless_named(config: ClusterConfig, names: Iterable[str]) -> set[str]:
     """Return the hidden files in public places among some names, except those that a mark or policy names."""
-    readers = Readers(config)
-    ways = ((name, way) for name in names for way in readers.ways(name, is_named=False))
-    return {name for name, way in ways if way.withheld == HIDDEN_FILE and not way.is_private}
+    return set(filter(Readers(config).hidden_ways, names))
 
 
 def check_patterns(

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from dws.access.hidden_files import is_hidden, is_named
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.access.visibility import is_public
@@ -12,7 +13,7 @@ from dws.deploy.project import read_rules
 from dws.deploy.rule_files import check_text
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import Sites, rule_file_findings
-from dws.doctor.rules.withholding import hidden_file_findings, unnamed_files
+from dws.doctor.rules.withholding import hidden_file_findings
 from dws.errors import DwsError, NotFound
 from dws.protocol.messages import Record
 from dws.protocol.names import FILES
@@ -115,8 +116,7 @@ def check_cluster(client: "Client", sites: Sites) -> list[Finding]:
 
 def _hidden_files(client: "Client", records: Iterable[Record]) -> list[Finding]:
     config = client.internal.config()
-    public = (it for it in unnamed_files(records) if is_public(config, it))
-    if not (names := list(islice(public, FILES_MAX))):
-        return []
+    unnamed = (it.name for it in records if is_hidden(it.name) and not is_named(it))
+    names = list(islice((it for it in unnamed if is_public(config, it)), FILES_MAX))
     files = client.internal.run(lambda it: GuardReader(it, config.buckets).files_above(names))
     return list(hidden_file_findings(Readers(config, files), names))

@@ -27,6 +27,7 @@ from dws.routing.guards import Token
 from dws.routing.matcher import Files, Find, Match, Visit, match
 from dws.routing.rules import PAUSED
 from dws.routing.table import Backend, RouteTable, compile_table
+from dws.routing.withholding import HIDDEN_FILE
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import password_prefix
 from dws.tenancy.records import Domain
@@ -70,9 +71,6 @@ class Way(NamedTuple):
         ):
             return bool(self.withheld)
         return bool(self.guards or self.withheld) or type(self.action) is File
-
-    def __str__(self) -> str:
-        return self.host + self.path if self.host else f"{self.path} at the gateway's own address"
 
 
 class Readers:
@@ -129,6 +127,11 @@ class Readers:
             return []
         ways = (self.way(host, path, has_file=True, is_named=is_named) for host, path in self.addresses(name))
         return [it for it in ways if it.is_of_file]
+
+    def hidden_ways(self, name: str) -> list[Way]:
+        """Return the addresses that need no key, but withhold a hidden file unless its owner names it."""
+        ways = self.ways(name, is_named=False)
+        return [it for it in ways if it.withheld == HIDDEN_FILE and not it.is_private]
 
     def is_open(self, name: str, *, is_named: bool = True) -> bool:
         """Return True if anyone can read a file at some address."""

@@ -163,10 +163,11 @@ class RuleSet:
             if (methods and method.upper() not in methods) or not all(has(*it) for it in headers)
         )  # fmt: skip
 
-    def unmet_by_anyone(self, method: str = "GET") -> int:
-        """Return `unmet` for a visitor who avoids every rule that names a header, after any maintenance."""
-        conditions = self.conditions
-        return PAUSED + sum(bit for (methods, headers), bit in conditions if headers or method not in methods)
+    def unmet_by_anyone(self) -> int:
+        """Return `unmet` for a GET that avoids every rule that names a header, after any maintenance."""
+        return PAUSED + sum(
+            bit for (methods, headers), bit in self.conditions if headers or "GET" not in methods
+        )
 
     def is_answered(self, path: str) -> bool:
         """Return True if every visitor gets a rule's answer at a path, and never a file."""

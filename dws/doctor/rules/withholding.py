@@ -2,13 +2,10 @@
 
 from collections.abc import Iterable, Iterator
 
-from dws.access.hidden_files import is_hidden, is_named
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.primitives.plurals import names_text
 from dws.primitives.printable import shell_word
-from dws.protocol.messages import Record
 from dws.routing.readers import Readers
-from dws.routing.withholding import HIDDEN_FILE
 
 
 def not_started(reason: str) -> Finding:
@@ -36,21 +33,9 @@ def second_way(address: str, reason: str, *, is_upstream: bool) -> Finding:
     return notice("guarded-withheld", address, f"visitors get no files here, because {reason}", remedy)
 
 
-def unnamed_files(records: Iterable[Record]) -> list[str]:
-    """Return the hidden files among some stored ones that no owner has published by a flag."""
-    return [it.name for it in records if is_hidden(it.name) and not is_named(it)]
-
-
 def hidden_file_findings(readers: Readers, names: Iterable[str]) -> Iterator[Finding]:
-    """Yield a notice for those of the `unnamed_files` that visitors would get if they were not hidden."""
-    ways = {name: readers.ways(name, is_named=False) for name in names}
-    addresses = {
-        name: it.host + it.path
-        for name in ways
-        for it in ways[name]
-        if it.withheld == HIDDEN_FILE and not it.is_private
-    }
-    if addresses:
+    """Yield a notice for the hidden files that visitors would get if an owner had named them."""
+    if addresses := {name: it.host + it.path for name in names for it in readers.hidden_ways(name)}:
         text = (
             f"visitors do not get these hidden files or credentials: {names_text(list(addresses), limit=20)}"
         )
