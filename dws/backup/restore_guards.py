@@ -29,7 +29,8 @@ from dws.protocol.names import (
 )
 from dws.protocol.releases import SiteState, is_state, read_manifest, read_part
 from dws.protocol.urls import is_rules_file
-from dws.routing.readers import Readers, exposure_of
+from dws.routing.exposures import exposure_of
+from dws.routing.readers import Readers
 from dws.routing.survey import Survey, closures
 from dws.routing.withholding import is_marked
 from dws.sdk.all_calls import AllCalls

@@ -42,7 +42,8 @@ from dws.protocol.messages import Record
 from dws.protocol.names import FILES, RESERVATIONS_PREFIX, Kind, folders_above, site_of
 from dws.protocol.releases import is_state
 from dws.protocol.urls import is_netlify_toml, is_rules_file
-from dws.routing.readers import Exposure, Readers, exposure_of, lost_backend_guard, widens
+from dws.routing.exposures import Exposure, exposure_of, lost_backend_guard, widens
+from dws.routing.readers import Readers
 from dws.runtime.spill import spilled_set
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import PlannedFile

@@ -26,7 +26,8 @@ from dws.protocol.messages import Record
 from dws.protocol.names import FILES, site_of
 from dws.protocol.releases import FRONT_PAGES, File, Release, SiteState, read_state, state_name
 from dws.protocol.urls import is_rules_file
-from dws.routing.readers import Readers, lost_backend_guard, lost_guard
+from dws.routing.exposures import lost_backend_guard, lost_guard
+from dws.routing.readers import Readers
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.publication import FILES_MAX, StoredFile, secret_hazards_among

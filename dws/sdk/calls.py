@@ -401,7 +401,8 @@ class ClientCalls(ClientState):
             return [files, []]  # A single batch is atomic, so it needs no order.
         early: set[str] = set()
         if guards := [PlannedFile(*it) for it in files if is_password_file(it[0])]:
-            from dws.routing.readers import Readers, widens
+            from dws.routing.exposures import widens
+            from dws.routing.readers import Readers
             from dws.tenancy.config import ClusterConfig
 
             new = await self._runner.offload(lambda: {it.name: it.head(FILE_MAX_BYTES + 1) for it in guards})

@@ -7,7 +7,8 @@ import pytest
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import patterns_in, visibility
 from dws.primitives.printable import CONTROL
-from dws.routing.readers import Readers, exposure_of
+from dws.routing.exposures import exposure_of
+from dws.routing.readers import Readers
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOCUMENT, Bucket, bucket_in, extra_of

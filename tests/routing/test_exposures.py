@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.routing import readers as module
-from dws.routing.readers import Readers, exposure_of, lost_backend_guard, widens
+from dws.routing.exposures import exposure_of, lost_backend_guard, widens
+from dws.routing.readers import Readers
 from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.records import Bucket, Domain, Rule
 

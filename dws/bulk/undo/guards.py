@@ -28,7 +28,8 @@ from dws.protocol.releases import (
     state_name,
 )
 from dws.protocol.urls import is_rules_file
-from dws.routing.readers import Exposure, Readers, lost_guard
+from dws.routing.exposures import Exposure, lost_guard
+from dws.routing.readers import Readers
 from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.name_order import unusual_first

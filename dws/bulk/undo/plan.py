@@ -14,7 +14,8 @@ from dws.access.guard_files import Stage
 from dws.bulk.edits import Revise, Schedule, usual_stage
 from dws.protocol.messages import ABSENT, ANY, Action, PageVersion
 from dws.protocol.names import FENCE, is_in_releases, site_of
-from dws.routing.readers import Readers, widens
+from dws.routing.exposures import widens
+from dws.routing.readers import Readers
 from dws.runtime.spill import Sorter, SpilledList
 
 _PAGE_STAGES: Final = tuple(it for it in Stage if it is not Stage.NONCURRENT_VERSIONS)
