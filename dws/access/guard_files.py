@@ -1,9 +1,9 @@
 """The names of the pages that can protect others, and the order in which they are safe to change.
 
-A *guard* is a page that keeps visitors from other pages: a `_headers` or `netlify.toml` file can set
+Among pages, a *guard* is one that keeps visitors from others: a `_headers` or `netlify.toml` file can set
 passwords, an app's marker hides the app's data, and a site's release state hides the site's plain files. A
 bulk change takes many batches and may be interrupted, so it follows the order of `Stage`. That needs only
-names. `dws.routing.readers` judges the content of the guards.
+names. `dws.routing.readers` judges the content of these pages, together with the guards of domains.
 """
 
 from collections.abc import Callable, Iterable, Iterator

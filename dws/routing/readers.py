@@ -1,6 +1,7 @@
 """Says who can read a file, or reach a backend, by asking the matcher as a visitor would. There is no I/O.
 
-Reviews, listings, doctor and the console all ask `Readers`, for the state before a change and the one after.
+Reviews, `dws password ls`, doctor and the console all ask `Readers`, which describes one state. `exposures`
+compares two states for a change of files, and `survey` does so for a change of the configuration.
 """
 
 import re
