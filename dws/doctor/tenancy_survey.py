@@ -92,7 +92,7 @@ def _second_ways(client: Client, status: ClusterStatus, config: ClusterConfig) -
     owners = marked_addresses(config)
     for address in sorted(owners.keys() & unconfirmed_marks(config)):
         yield unconfirmed_mark(address, config.declared_by(page_of(owners[address])))
-    places = client.internal.run(second_ways, config)
+    places = client.internal.run(second_ways, config) if config.domains else {}
     for address, reason in sorted({mark_address(config, it): why for it, why in places.items()}.items()):
         yield second_way(address, reason, is_upstream=reason.endswith(GUARDS_UPSTREAM))
 

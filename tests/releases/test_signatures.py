@@ -17,6 +17,7 @@ INTENDED = {
     "dws:Bucket.selective_rules": ["is gone"],
     "dws:Bucket.without_selective_rules": ["is gone"],
     "dws:Domain.needs_0_8": ["is gone"],
+    "dws:PasswordInfo.of": ["lost config"],
     "dws.sim.fuzz:run": ["lost narrate", "moved prepare"],
     "patterns.zeromq.endpoints:reconsider": ["is gone"],
 }
