@@ -62,7 +62,7 @@ class AuthRule(NamedTuple):
 
 
 class _Entry(NamedTuple):
-    """A rule of one file. Of two entries that match a path, the greater one applies.
+    """A rule of one file. Of two entries that match a path, only one applies.
 
     The deepest folder wins, and then the last rule, so that a later `/*` cannot expose `/admin/*`.
     """
@@ -77,7 +77,7 @@ class _Entry(NamedTuple):
 class Passwords:
     """The Basic-Auth rules of one `_headers` file, in file order, each with its path and its line.
 
-    A None rule means no password.
+    A None rule means no password, and covers only what it spells. A password covers all below its path.
     """
 
     def __init__(self, rules: Sequence[tuple[Pattern, AuthRule | None, str]] = ()) -> None:
@@ -86,8 +86,9 @@ class Passwords:
         #: If True, a rule also applies if it matches the path in lower case.
         self.ignores_case = False
         self._entries = [
-            _Entry(NAME_MAX_BYTES if rule and rule.overrides else len(path.folder), number, path, rule, where)
+            _Entry(NAME_MAX_BYTES if rule and rule.overrides else len(path.folder), number, it, rule, where)
             for number, (path, rule, where) in enumerate(rules)
+            for it in (path.with_contents() if rule else [path])
         ]
         self._rules = RuleIndex((it.path, it) for it in self._entries)
 
@@ -105,7 +106,8 @@ class Passwords:
         """Return the entry that applies to `path`, or None."""
         rules, path = (self._lowered_rules, path.lower()) if in_any_case else (self._rules, path)
         paths = url_paths_of(path) | url_paths_of(path.lower()) if self.ignores_case else url_paths_of(path)
-        return max((entry for each in paths for entry, _ in rules.matching(each)), default=None)
+        found = (entry for each in paths for entry, _ in rules.matching(each))
+        return max(found, key=lambda it: (it.length, it.number), default=None)
 
     @cached_property
     def _lowered_rules(self) -> RuleIndex[_Entry]:

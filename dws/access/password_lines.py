@@ -215,7 +215,7 @@ def protected_names(config: NetlifyToml, site: str, names: Sequence[str]) -> lis
 def _missed_folders(auth: AuthFiles, files: Mapping[str, bytes], names: Iterable[str]) -> Iterator[Hazard]:
     """Find the Basic-Auth rules that name a folder but do not match its files.
 
-    Such a rule lacks its `*`, differs in letter case, or starts with the site's prefix in the cluster.
+    Such a rule differs in letter case, or starts with the site's prefix in the cluster.
     """
     meant = {}
     for file, data in files.items():

@@ -8,12 +8,11 @@ import socket
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from dws.access.basic_auth import states_above, url_paths_of
 from dws.access.path_patterns import Pattern, matches_wildcards
-from dws.access.visibility import is_listable
+from dws.access.visibility import is_listable, public_prefixes
 from dws.config.change import REMOVE, Change
+from dws.config.former_guards import former_records
 from dws.config.marks import mark_path, mark_prefix
 from dws.config.tables import WHOLE_BUCKET
 from dws.errors import ErrorReason
@@ -21,13 +20,15 @@ from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, NAMED_MAX, Hazard, exposure
 from dws.primitives.printable import shell_word
 from dws.protocol.names import folders_above
 from dws.routing.actions import Forward
-from dws.routing.shared_upstreams import Pair, open_doors, pairs_by_port, share_upstream
-from dws.routing.survey import Place, Survey, closures, losses, open_way
+from dws.routing.proxies import proxies_of
+from dws.routing.shared_upstreams import Pair, open_doors, pairs_by_port, rule_of, share_upstream
+from dws.routing.survey import Place, Survey, closures, exempt_paths, losses, open_way, was_open
 from dws.sdk.calls import ClientCalls
 from dws.sdk.password_review import RuleFiles, served_rules
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix, shown_prefix
-from dws.tenancy.records import ROOT, Bucket, Domain, Rule, SitePassword
+from dws.tenancy.records import ROOT, Bucket, Domain, Proxy, Rule, Setting, SitePassword
+from dws.tenancy.records.proxies import domain_scope
 from dws.tenancy.upstreams import parse_upstream
 
 GUARDS_UPSTREAM: Final = "guards its upstream"
@@ -58,14 +59,15 @@ class GuardReview:
         # A command has named the passwords that it ends, and implied ones have followed their domain.
         removals = (it for it in self._changes if isinstance(it.new, SitePassword) and it.action == REMOVE)
         ended = (it.new for it in removals if not it.mark)
-        self._guarded = before.with_records(*ended, *self._returning_domains())
+        self._guarded = before.with_records(*ended, *self._former_records())
         """The configuration whose guards must not be lost."""
         domains = (it.domains.get(host) for it in (self._guarded, after) for host in self._hosts)
         self._roots = {password_prefix(it, "") for it in domains if it}
         self._roots |= {_root_of(it.new) for it in self._changes if not it.host}
         self._apps: list[str] = []
         self._files: dict[str, bytes | None] = {}
-        self._deployed: set[str] = set()
+        self._by_files = {it.prefix for it in self._moved()}
+        """The folders in which only a file that exists can lose a guard."""
         self._pairs: list[list[Pair]] = []
 
     async def findings(
@@ -91,20 +93,19 @@ class GuardReview:
                 names[folder] = listed
             self._files |= files
             if (folder == deployed and release) or any(await self._client.stat(states_above(folder))):
-                self._deployed.add(folder)
+                self._by_files.add(folder)
         return await offload(self._compare, names) if folders else found
 
-    def _returning_domains(self) -> Iterator[Domain]:
-        """Yield the removed domains whose name, or whose unserved folder, a new domain takes."""
-        before = self._before
-        new = [it for it in map(self._after.domains.get, self._hosts - before.domains.keys()) if it]
-        names, folders = {name for it in new for name in it.names}, {it.prefix for it in new if it.prefix}
-        for old in before.pages_of(Domain).values() if new else ():
-            is_back = old.host in names or (old.prefix in folders and not before.host_serving(old.prefix))
-            bucket = before.buckets.get(top_folder(old.prefix), Bucket(""))
-            may_have_guards = old.is_guarded or (old.host in names and not bucket.removed_at)
-            if is_back and may_have_guards and old.removed_at > bucket.name_reused_at:
-                yield replace(old, removed_at=0.0)
+    def _former_records(self) -> Iterator[Setting]:
+        """Yield the records of the removed domains whose name, files or upstreams get a new address."""
+        opened, has_new_proxy = set[str](), False
+        for change in (it for it in self._changes if it.action != REMOVE):
+            old, new = change.old, change.new
+            if isinstance(new, Domain) and not (old and old.prefix == new.prefix):
+                opened |= {password_prefix(new, ""), *(domain_scope(it, "") for it in new.names)}
+            opened.update([_root_of(new)] if change.opens_bucket else ())
+            has_new_proxy |= isinstance(new, Proxy) or any(it.proxy for it in getattr(new, "rules", ()))
+        return former_records(self._before, opened, has_new_proxy)
 
     def _shared_upstreams(self) -> list[list[Pair]]:
         """Return the proxies that share an upstream: before the change, after it, and across it."""
@@ -130,8 +131,15 @@ class GuardReview:
         both = [(self._guarded.domains.get(it), self._after.domains.get(it)) for it in self._hosts]
         added = (new.prefix[:-1] for old, new in both if new and not (old and old.prefix == new.prefix))
         outer = filter(self._after.host_serving, {it for prefix in added for it in folders_above(prefix)})
-        moved = (it for old, new in both if old and new and old.prefix != new.prefix for it in (old, new))
-        return {it.prefix for it in (*exempting, *sharing, *moved) if it.prefix} | set(outer)
+        # A stored `_redirects` file stops applying with its domain, although its folder may stay open.
+        gone = (old for old, new in both if old and not new and public_prefixes(self._after, old.prefix[:-1]))
+        return {it.prefix for it in (*exempting, *sharing, *self._moved(), *gone) if it.prefix} | set(outer)
+
+    def _moved(self) -> Iterator[Domain]:
+        """Yield the old and the new record of each domain that gets another folder."""
+        for host in self._hosts:
+            old, new = self._guarded.domains.get(host), self._after.domains.get(host)
+            yield from (old, new) if old and new and old.prefix != new.prefix else ()
 
     def _folder_of(self, place: Place) -> str:
         if domain := place.host and self._after.domain_of(place.host):
@@ -158,19 +166,26 @@ class GuardReview:
             return closures(before.readers, after.readers, places)
 
         def lost_at(places: Iterable[Place]) -> dict[Place, bool]:
-            found = losses(guarded.readers, after.readers, places)
+            found = losses(before.readers, guarded.readers, after.readers, places)
             return {it: type(way.action) is not Forward for it, way in found.items()}
 
         # A password of a folder holds at every address, so it closes none.
         patterns = after.guarded_patterns(self._roots, with_passwords=False)
-        closed = closed_at({it for pattern in patterns for it in after.places(pattern)})
+        closed = closed_at({it for pattern in patterns for it in after.places(pattern, exempt_paths)})
         closed = {it: reason for it, reason in closed.items() if is_real(it, closed_at)}
         closed = {} if any(it.may_close for it in self._changes) else closed
         patterns = guarded.guarded_patterns(self._roots)
-        lost = lost_at({it for pattern in patterns for each in surveys[1:] for it in each.places(pattern)})
-        # Outside of a deployed site, the next upload may arrive at any path.
-        deployed = (it for it in lost if lost[it] and self._folder_of(it) in self._deployed)
-        for place in [it for it in deployed if not is_real(it, lost_at)]:
+        lost = lost_at(
+            {
+                it
+                for pattern in patterns
+                for each in surveys[1:]
+                for it in each.places(pattern, self._proxy_paths)
+            }
+        )
+        # Unless a site is deployed or its domain moves, the next upload may arrive at any guarded path.
+        by_files = (it for it in lost if lost[it] and self._folder_of(it) in self._by_files)
+        for place in [it for it in by_files if not is_real(it, lost_at)]:
             del lost[place]
 
         known, doors, moved = (
@@ -180,9 +195,16 @@ class GuardReview:
             )
         )
         closed |= {it: f"{source} {GUARDS_UPSTREAM}" for it, source in doors.items() if it not in known}
-        lost |= dict.fromkeys(moved.keys() - doors.keys() - known.keys(), False)
+        opened = moved.keys() - doors.keys() - known.keys()
+        lost |= {it: False for it in opened if not was_open(before.readers, after.readers, it)}
         hazards = [*self._lifted_passwords(after), *self._new_listings(after), *self._second_passwords()]
         return Findings(closed, lost, [*self._closing(closed), *self._losing(lost), *hazards])
+
+    def _proxy_paths(self, domain: Domain) -> list[str]:
+        """Return the paths of a domain's proxies before the change, or after it if the domain is new."""
+        config = self._before if domain.host in self._before.domains else self._after
+        own = config.domains.get(domain.host)
+        return [rule_of(config, it).path for it in proxies_of(config, own)] if own else []
 
     def _closing(self, closed: dict[Place, str]) -> Iterator[Hazard]:
         if not closed:
@@ -194,9 +216,11 @@ class GuardReview:
             mark = f'add "{prefix or WHOLE_BUCKET}" to `public_despite_guards` of the bucket {bucket}'
         source = closed[place].partition(" guards ")[0]
         text = f"{source} guards what these addresses would offer without a guard"
-        remedy = "give them a guard too" if place.host else "make the folder private"
-        # A file says everything itself, so no flag adds a mark to it.
-        if any(it.mark and not it.is_implied for it in self._changes):
+        remedy = "guard them too, by a password or a rule" if place.host else "keep the folder private"
+        # No flag adds a mark while one is being removed, or to a file, which says everything itself.
+        if any(it.may_close for it in self._changes):
+            yield Hazard(ErrorReason.EXPOSURE, text, _names(closed), f"first {remedy}")
+        elif any(it.mark and not it.is_implied for it in self._changes):
             yield Hazard(ErrorReason.EXPOSURE, text, _names(closed), f"{remedy}, or {mark}")
         else:
             yield Hazard(ErrorReason.EXPOSURE, text, _names(closed), remedy, ALLOW_PUBLIC)
@@ -209,6 +233,8 @@ class GuardReview:
                 folders.add(password_prefix(new, place.pattern.partition("*")[0].rpartition("/")[0]))
         commands = [f"`dws password set {shell_word(shown_prefix(it))} USER`" for it in sorted(folders)]
         remedy = f"first run {' and '.join(commands[:NAMED_MAX])}" if commands else "keep their guards"
+        if not commands and not self._hosts & self._before.domains.keys():
+            remedy = "first guard them as their removed domain did, by a password or a rule of `dws apply`"
         text = "anyone could read these paths, which would lose their last guard"
         if lost:
             yield exposure(text, remedy, _names(lost))

@@ -118,8 +118,8 @@ class Review(Struct):
                 "first protect the whole site with `dws password set`", ALLOW_PUBLIC,
             ),
             self.exposed and Hazard(
-                exposure, f"this release lacks the password that {live} has, so anyone can read",
-                self.exposed, "restore the Basic-Auth rule, or use `dws password set`", ALLOW_PUBLIC,
+                exposure, f"this release lacks the password that {live} has for these paths or their files",
+                self.exposed, "keep their paths and their passwords, or use `dws password set`", ALLOW_PUBLIC,
             ),
             self.unblocked and Hazard(
                 exposure, f"this release publishes content that the rules of {live} or of a domain block",

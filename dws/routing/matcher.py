@@ -143,7 +143,8 @@ class Files(Struct, frozen=True, gc=False):
         site: The prefix of the innermost site whose `rules` apply, without a trailing slash.
         page: The name that was found, or "". `is_released` is True if `dws deploy` has published it.
         is_named: True if the owner has published the page on purpose, even if it is hidden.
-        outer_site: The deployed site that has the URL's files, if the root lies inside that site.
+        outer_site: The deployed site of the URL's files, if its live rules are not among `rules`. That is so
+            in a preview, and if the root lies inside the site.
     """
 
     question: Find

@@ -57,9 +57,9 @@ def _endpoints(upstream: ProxyUpstream, addresses: Addresses) -> set[str]:
 def open_doors(guarded: Survey, other: Survey, pairs: Collection[Pair]) -> Iterator[tuple[Place, str]]:
     """Yield each place at which the second proxy of a pair is open, with the first one's guard there."""
     for own, door in pairs:
-        rule, config = _rule_of(other.readers.config, door), guarded.readers.config
+        rule, config = rule_of(other.readers.config, door), guarded.readers.config
         methods = ("GET", "POST") if own.host == door.host else ("GET",)
-        paths = product(guarded.domain_patterns(config.domains[own.host]), _patterns(_rule_of(config, own)))
+        paths = product(guarded.domain_patterns(config.domains[own.host]), _patterns(rule_of(config, own)))
         requests = (_sent(own, it) for pair in paths if (it := common_pattern(*pair)))
         for pair in product(requests, [_sent(door, it) for it in _patterns(rule)]):
             if not (sent := common_pattern(*pair)):
@@ -79,7 +79,8 @@ def _is_of(action: object, proxy: Proxy) -> bool:
     )
 
 
-def _rule_of(config: ClusterConfig, proxy: Proxy) -> Rule:
+def rule_of(config: ClusterConfig, proxy: Proxy) -> Rule:
+    """Return a rule that matches the requests of a proxy, wherever the proxy is stored."""
     return config.domains[proxy.host].rules[proxy.rule_number - 1] if proxy.rule_number else as_rule(proxy)
 
 

@@ -8,16 +8,14 @@ A *pattern* here has only `*`, which stands for any text.
 
 import re
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cached_property
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-from dws.access.guard_files import is_redirects_file
 from dws.access.password_lines import password_folders
 from dws.access.path_patterns import common_pattern
 from dws.access.public_access import PublicAccess
-from dws.access.site_rules import Rules
 from dws.protocol.addresses import url_path
 from dws.protocol.names import folders_above
 from dws.routing.actions import Forward
@@ -29,6 +27,9 @@ from dws.tenancy.records import Domain
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
 
 _PLACEHOLDER: Final = re.compile(r"(?<=/):[\w-]+")
+
+
+PathsOf = Callable[[Domain], Iterable[str]]
 
 
 class Place(NamedTuple):
@@ -59,10 +60,7 @@ class Survey:
     ) -> None:
         self.readers = Readers(config, files, apps)
         self._folders = password_folders(files)
-        redirects = (
-            (name.rpartition("/")[0], it) for name, it in files.items() if it and is_redirects_file(name)
-        )
-        self._refused = [site + path for site, it in redirects for _, path in Rules.parse(it).denials]
+        self._refused = [site + path for site, _, path in self.readers.denials]
 
     def guarded_patterns(self, roots: Collection[str], *, with_passwords: bool = True) -> set[str]:
         """Return the patterns of the page names that the guards in and around some folders cover."""
@@ -72,11 +70,17 @@ class Survey:
             patterns.update(password_prefix(domain, "")[:-1] + it for it in self.rule_patterns(domain))
         return patterns
 
-    def places(self, pattern: str) -> Iterator[Place]:
-        """Yield the places of a pattern of page names, including those of inner domains and of a policy."""
+    def places(self, pattern: str, paths_of: PathsOf = lambda _: ()) -> Iterator[Place]:
+        """Yield the places of a pattern of page names, including those of inner domains and of a policy.
+
+        Args:
+            paths_of: Returns further paths of a domain, which one sample of the whole pattern would miss.
+        """
         start, top = pattern.partition("*")[0], top_folder(pattern)
         policy = PublicAccess.of_policy(self.readers.config.buckets.get(top, DEFAULTS)).resources
         parts = [f"{it}*" for it in _within(self._roots, start)] + [f"/{top}/{it}" for it in policy]
+        for domain in self.domains_around(start):
+            parts += (password_prefix(domain, "")[:-1] + patterns_of(it)[0] for it in paths_of(domain))
         for each in filter(None, {pattern, *(common_pattern(pattern, it) for it in parts)}):
             yield from map(Place._make, self.readers.addresses(each))
 
@@ -114,6 +118,13 @@ def _within(ordered: list[str], start: str) -> list[str]:
     return ordered[bisect_left(ordered, start) : bisect_left(ordered, start + chr(0x10FFFF))]
 
 
+def exempt_paths(domain: Domain) -> Iterator[str]:
+    """Yield the paths that a domain's rules may leave open within a guarded one."""
+    for rule in domain.rules:
+        yield from rule.except_paths
+        yield from [rule.path] * rule.no_password
+
+
 def closures(before: Readers, after: Readers, places: Iterable[Place]) -> dict[Place, str]:
     """Return the places at which a change makes an address withhold guarded files, each with the reason."""
     found = {}
@@ -131,8 +142,11 @@ def _withheld(readers: Readers, place: Place) -> str:
     return "" if way.is_private or is_by_file or way.withheld == HIDDEN_FILE else way.withheld
 
 
-def losses(before: Readers, after: Readers, places: Iterable[Place]) -> dict[Place, Way]:
-    """Return the places at which anyone could read what only a guard has admitted to, and what they get."""
+def losses(present: Readers, before: Readers, after: Readers, places: Iterable[Place]) -> dict[Place, Way]:
+    """Return the places at which anyone could read what only a guard has admitted to, and what they get.
+
+    `before` is the `present` state together with the guards of removed domains.
+    """
     found = {}
     for place in places:
         if place.host == CONSOLE_DOMAIN:
@@ -143,8 +157,8 @@ def losses(before: Readers, after: Readers, places: Iterable[Place]) -> dict[Pla
         methods = {"GET", "POST"}.union(*(it.rule.methods for it in before.table(place.host).rules.all))
         for method in sorted(methods) if _exists(after, place.host) else ():
             if (way := open_way(after, place, method)) and _was_guarded(before, after, way, method):
-                found[place] = way
-                break
+                if not was_open(present, after, place, method):
+                    found[place] = way
     return found
 
 
@@ -157,6 +171,16 @@ def open_way(readers: Readers, place: Place, method: str = "GET") -> Way | None:
         way = readers.way(place.host, place.sample, has_file=True, is_named=False)
     table, is_served = readers.table(place.host), type(way.action) is Forward or way.is_of_file
     return way if is_served and way.is_open and not is_marked(table, table.root + way.path) else None
+
+
+def was_open(present: Readers, after: Readers, place: Place, method: str = "GET") -> bool:
+    """Return True if anyone can already get what a place will lead to, so that no guard is left to lose."""
+    exists = _exists(present, place.host)
+    if type(after.way(place.host, place.sample, method).action) is Forward:
+        way = open_way(present, place, method) if exists else None
+        return way is not None and type(way.action) is Forward
+    is_guarded = exists and present.way(place.host, place.sample, has_file=True).guards
+    return not is_guarded and present.is_open(after.table(place.host).root + place.sample)
 
 
 def _was_guarded(before: Readers, after: Readers, way: Way, method: str) -> bool:

@@ -135,7 +135,7 @@ def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWr
         return [write]
     if new.removed_at:
         new = replace(
-            new, rules=_guarded_paths(new), aliases=(), listings=False, rule_parts=None, certificate=""
+            new, rules=_remembered_rules(new), aliases=(), listings=False, rule_parts=None, certificate=""
         )
     (head, parts), old = split_domain(new), DOMAIN_KIND.read(stored)
     if old and old.rule_parts and not new.rule_parts:
@@ -145,11 +145,21 @@ def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWr
     return [write._replace(record=head, extra=extra), *(RecordWrite.of(it, ANY) for it in parts)]
 
 
-def _guarded_paths(domain: Domain) -> tuple[Rule, ...]:
-    """Return what a removed domain remembers of its guards, so that it cannot return without them."""
-    guards = (it for it in domain.rules if it.refuses or replace(it, deny=()).restricts)
-    rules = tuple(Rule(path=it.path, methods=it.methods, block=True) for it in guards if not it.match_headers)
-    return rules if len(msgspec.json.encode(rules)) <= _GUARDED_PATHS_BYTES else (Rule(block=True),)
+def _remembered_rules(domain: Domain) -> tuple[Rule, ...]:
+    """Return what a removed domain remembers of its guards and proxies, for the review of a successor."""
+    rules: list[Rule] = []
+    for index, rule in enumerate(domain.rules):
+        if (rule.refuses or replace(rule, deny=()).restricts) and not rule.match_headers:
+            # An earlier answer makes an exception to a refusal, and an earlier exemption to a password.
+            earlier = (
+                it.path for it in domain.rules[:index]
+                if (rule.refuses and (it.proxy or it.redirect)) or (rule.passwords and it.no_password)
+            )  # fmt: skip
+            exceptions = (*rule.except_paths, *earlier)
+            rules.append(Rule(path=rule.path, except_paths=exceptions, methods=rule.methods, block=True))
+        if rule.proxy:
+            rules.append(Rule(path=rule.path, proxy=rule.proxy, strip_prefix=rule.strip_prefix))
+    return tuple(rules) if len(msgspec.json.encode(rules)) <= _GUARDED_PATHS_BYTES else (Rule(block=True),)
 
 
 async def write_status(client: ClientCalls, write: RecordWrite, timeout_s: float) -> int:

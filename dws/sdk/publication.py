@@ -330,7 +330,8 @@ async def uncovering_hazards(
     served = await served_files(client, prefix := password_prefix(domain, path))
     # The files of a release are meant for visitors.
     opened = filter(served.is_stored, await served.opened(client, before, after))
-    private = [it for it in opened if not visibility(before, it).is_open]
+    readers = Readers(after)
+    private = [it for it in opened if not visibility(before, it).is_open and readers.is_open(it)]
     text = f"without the rule or the proxy, {domain.host} would publish the private files at its path"
     hazards = [exposure(text, "move or remove them first", private)] if private else []
     files = ((it, served.files[it]) for it in private)

@@ -25,7 +25,7 @@ def status(file: str, path: str, *authorization: str) -> int:
     [
         ("/a/*", "/a", 401), ("/a/*", "/a/b/c", 401), ("/a/*", "/ab", 200), ("/a/", "/a/index.html", 401),
         ("/a", "/a/index.htm", 401), ("/a", "/a.html", 401), ("/a", "/a.html.br", 401),
-        ("/*.js", "/x/a.js.gz", 401), ("/", "/index.html", 401), ("/", "/a", 200),
+        ("/*.js", "/x/a.js.gz", 401), ("/", "/index.html", 401), ("/", "/a", 401),
         ("/docs/basic-auth.html", "/a", 200),
     ],
 )  # fmt: skip

@@ -116,9 +116,9 @@ def test_deploy_warns_if_lower_case_urls_will_not_work(tmp_path, monkeypatch, na
 @pytest.mark.parametrize(
     ("data", "advice"),
     [
-        (rule("/team"), ["/team/*"]),
-        (rule("/team/"), ["/team/*"]),
-        (rule("/"), ["/*"]),
+        (rule("/team"), []),
+        (rule("/team/"), []),
+        (rule("/"), []),
         (rule("/Team/*"), ["/team/*"]),
         (rule("/*") + b"/team/*\n  ! Basic-Auth", []),
         (rule("/s/team/*"), ["/team/*"]),

@@ -101,6 +101,11 @@ HARMLESS = {
     "the same folder in another notation": ([shop(OFFICE)], [shop(replace(OFFICE, path="/admin"))]),
     "no deny list": ([shop(Rule(deny=("10.0.0.0/8",)))], [SHOP]),
     "another guard of the console": ([app(CONSOLE_DOMAIN, OFFICE)], [app(CONSOLE_DOMAIN, EVERYWHERE)]),
+    "a domain for what is open already": ([gone(shop(OFFICE)), OTHER], [WILDCARD]),
+    "a change of a successor": (
+        [gone(app("b.test", OFFICE, APP)), app("c.test", APP)],
+        [app("c.test", replace(APP, timeout="9s"))],
+    ),
     "no domain": ([shop(OFFICE)], [gone(shop(OFFICE))]),
     "no proxy": ([shop(API_GUARD, API)], [SHOP]),
     "a new name with the guards": ([shop(OFFICE)], [gone(shop(OFFICE)), other(OFFICE)]),
@@ -132,6 +137,17 @@ HARMFUL = {
     "no refusal": ([shop(DENIAL)], [SHOP], LOSES),
     "no refusal during maintenance": ([shop(DENIAL)], [shop(Rule(respond=503))], LOSES),
     "no guard of the console": ([app(CONSOLE_DOMAIN, EVERYWHERE)], [gone(app(CONSOLE_DOMAIN))], LOSES),
+    "a guard that leaves its proxy": ([app("b.test", EVERYWHERE, API)], [app("b.test", OFFICE, API)], LOSES),
+    "a return below the guard": ([gone(app("b.test", EVERYWHERE))], [app("b.test", API)], LOSES),
+    "a guard of what is exempt elsewhere": (
+        [shop(replace(OFFICE, except_paths=("/admin/a",)))],
+        [other(OFFICE)],
+        CLOSES,
+    ),
+    "an inner domain in a later step": ([gone(shop(OFFICE))], [other(prefix="/shop/admin/")], LOSES),
+    "a public bucket in a later step": ([gone(shop(OFFICE))], [PUBLIC], LOSES),
+    "a return after a pruned password": ([gone(SHOP), gone(LOCK)], [SHOP], LOSES),
+    "an upstream in a later step": ([gone(app("b.test", OFFICE, APP))], [app("c.test", APP)], LOSES),
     "no password": ([SHOP, LOCK], [gone(LOCK)], LOSES),
     "a narrower path": ([shop(OFFICE)], [shop(replace(OFFICE, path="/admin/a/*"))], LOSES),
     "fewer methods": (
@@ -246,6 +262,12 @@ def test_inner_domain_is_not_closed_by_the_rule_file_of_the_outer_one(stored_fil
     stored_files.update({"/shop/_redirects": b"/blog/* /404.html 404!", "/shop/blog/index.html": b""})
     [hazard] = review([SHOP], [other(prefix="/shop/blog/")])[0].hazards
     assert CLOSES in hazard.text and hazard.names == ["b.test/*"]
+
+
+def test_removed_domain_does_not_leave_a_public_folder_without_its_refusals(stored_files):
+    stored_files.update({"/shop/_redirects": b"/admin /404.html 404!", "/shop/admin/a.pdf": b""})
+    assert not review([SHOP], [gone(SHOP)])[0].hazards
+    assert LOSES in review([SHOP, PUBLIC], [gone(SHOP)])[0].hazards[0].text
 
 
 def test_empty_path_among_stored_files_keeps_its_guard(stored_files):

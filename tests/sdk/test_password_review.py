@@ -159,6 +159,17 @@ def test_preview_password_follows_the_domain(shared_cluster, tmp_path):
     assert shop.visit() == 200
 
 
+@pytest.mark.parametrize(("files", "code"), [(LOCKED, 401), (BLOCKED, 404)], ids=["password", "block"])
+def test_preview_does_not_serve_what_the_live_site_guards(shared_cluster, tmp_path, files, code):
+    shop = Shop(shared_cluster, tmp_path, files)
+    site = dws.Site(shared_cluster.admin, shop.folder)
+    path = site.deploy(tree(tmp_path / "open", FILES | {"new": b"new"}), preview=True).release.preview_path
+    link = fetch(shared_cluster.gateway + path.removeprefix(shop.folder[:-1]), headers={"Host": shop.host})
+    headers = {"Host": shop.host, "Cookie": link.headers["set-cookie"].partition(";")[0]}
+    paths = ("/new", "/members/list.csv") * 2
+    assert [status(shared_cluster.gateway + it, "", **headers) for it in paths] == [200, code] * 2
+
+
 def test_move_that_would_disconnect_an_app_is_refused(shared_cluster, tmp_path):
     admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
     new = Shop(shared_cluster, tmp_path, has_domain=False)

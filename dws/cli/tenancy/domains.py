@@ -68,7 +68,7 @@ def add(
     Anyone can read the prefix on this host, even in a private bucket, unless a password or the `private`
     setting protects it. The host shows nothing else of the cluster. Point its DNS record at a gateway.
 
-    The command refuses to publish secrets, hidden files, `/`, or a whole private bucket with no home page.
+    The command refuses to publish secrets, `/`, or a whole private bucket with no home page.
     """
     if bool(to) + bool(redirect_to) + previews != 1:
         raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")

@@ -244,7 +244,7 @@ def _steps(found: Match, table: RouteTable, path: str) -> list[Step]:
     name = found.action.name if isinstance(found.action, actions.File) else table.root + path
     steps += [
         Step("mark", _MARK_TEXT, f"the mark of {table.host}{it.removeprefix(table.root)}")
-        for it in marks_at(table, name)
+        for it in dict.fromkeys(marks_at(table, name))
     ]
     steps += [Step("withheld", "withhold the file", found.withheld)] if found.withheld else []
     steps += [Step("headers", _headers_text(it.rule), it.source) for it in found.header_rules]

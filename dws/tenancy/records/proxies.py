@@ -132,8 +132,11 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
         return ERROR_PAGE_KIND.page_of(ErrorPage(self.host, digest)) if digest else PROXY_KIND.page_of(self)
 
     def removed(self, at: float) -> "Proxy":
-        """Return the record that marks this proxy's removal. It keeps no header values."""
-        return Proxy(self.host, self.path, removed_at=at)
+        """Return the record that marks this proxy's removal. It keeps only where requests went."""
+        return Proxy(
+            self.host, self.path, self.upstreams, strip_prefix=self.strip_prefix, base_path=self.base_path,
+            removed_at=at,
+        )  # fmt: skip
 
 
 class ErrorPage(Struct, frozen=True, omit_defaults=True):

@@ -144,9 +144,10 @@ class SiteView:
 
     @property
     def outer_site(self) -> str | None:
-        """The deployed site that has the requested page, if the root lies inside that site."""
+        """The deployed site of the requested page, if the root lies inside it or this is its preview."""
         choice = self._choice(self._name) if self._choices else None
-        return choice.site if choice and len(choice.site) < len(self._root) else None
+        is_unseen = choice and (len(choice.site) < len(self._root) or not choice.release.shown_at)
+        return choice.site if choice and is_unseen else None
 
     def leave_replaced_releases(self) -> None:
         """Make this view use each site's active release for all further lookups."""
@@ -198,10 +199,12 @@ class SiteView:
         password_files = [name for name in site_files if name.endswith(PASSWORD_FILES)]
         pages = await self._mapped(stored, list(dict.fromkeys(wanted + password_files)))
         found = Found(pages, await self._auth_files(pages, password_files), auth)
-        if self.is_replaced:
+        first = found.first(names) or self._name
+        # A preview may have other passwords than the live site, but it must not lack one.
+        if self.is_replaced or (self.shows_preview(first) and auth_rule_for(first, found.auth) is None):
             live_pages = await self._mapped(stored, password_files, use_current=True)
             live = await self._auth_files(live_pages, password_files)
-            if auth_rule_for(found.first(names) or self._name, live) is not None:
+            if auth_rule_for(first, live) is not None:
                 found.auth = live
         return found
 
@@ -326,7 +329,9 @@ class SiteView:
         """Return the pages among `names`, taking each from its site's chosen (or current) release, if any."""
         pages, blobs = {}, {}
         chosen = (it for it in self._choices.values() if it)
-        releases = {it.site: it.current if use_current else it.release for it in chosen}
+        releases = {
+            it.site: each for it in chosen if (each := it.state.current if use_current else it.release)
+        }
         innermost_first = sorted((it for it in releases if releases[it].manifest), key=len, reverse=True)
         for name in names:
             for site in innermost_first:

@@ -31,13 +31,16 @@ from dws.web.server.exchange import Exchange
 SIGNED_PARAMETERS: Final = frozenset({
     *OVERRIDES, "accelerate", "acl", "analytics", "attributes", "cors", "delete", "inventory", "legal-hold",
     "lifecycle", "location", "logging", "metrics", "notification", "object-lock", "partNumber", "policy",
-    "policyStatus", "replication", "requestPayment", "restore", "retention", "select", "select-type",
-    "tagging", "torrent", "uploadId", "uploads", "versionId", "versioning", "versions", "website",
+    "policyStatus", "publicAccessBlock", "replication", "requestPayment", "restore", "retention", "select",
+    "select-type", "tagging", "torrent", "uploadId", "uploads", "versionId", "versioning", "versions",
+    "website",
 })  # fmt: skip
 
 #: botocore does not sign these. That is accepted only for a GET with an Authorization header, whose sender
 #: has the secret key. A presigned URL is given to others, who must not change its operation.
-_UNSIGNED_BY_BOTOCORE: Final = frozenset({"attributes", "legal-hold", "policyStatus", "retention"})
+_UNSIGNED_BY_BOTOCORE: Final = frozenset(
+    {"attributes", "legal-hold", "policyStatus", "publicAccessBlock", "retention"}
+)
 
 _AUTHORIZATION: Final = re.compile(r"AWS +([^: ]+):(\S+)")
 _EXPIRES: Final = re.compile(r"-?[0-9]{1,19}")
