@@ -110,7 +110,7 @@ class BucketCalls(ConfigCalls):
         bucket = bucket_history.changed(bucket, asked, world.config.buckets, world.now)
         consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)
         if (wanted := setting_change(world, bucket)).action == KEEP and public is False:
-            # A restore replaces a bucket's default settings, unless the audit log shows that they were chosen.
+            # A restore replaces default settings, unless the audit log shows that they were chosen.
             wanted = wanted._replace(action=CHANGE, entry=entry("bucket set", name, "private"))
         await change(self, world, [wanted], by, consent)
         return bucket
