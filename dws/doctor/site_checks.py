@@ -117,6 +117,7 @@ def check_cluster(client: "Client", sites: Sites) -> list[Finding]:
 def _hidden_files(client: "Client", records: Iterable[Record]) -> list[Finding]:
     config = client.internal.config()
     unnamed = (it.name for it in records if is_hidden(it.name) and not is_named(it))
-    names = list(islice((it for it in unnamed if is_public(config, it)), FILES_MAX))
+    if not (names := list(islice((it for it in unnamed if is_public(config, it)), FILES_MAX))):
+        return []
     files = client.internal.run(lambda it: GuardReader(it, config.buckets).files_above(names))
     return list(hidden_file_findings(Readers(config, files), names))

@@ -285,6 +285,34 @@ def test_anonymous_s3_reads_of_app_data_and_password_folders_are_denied(
     assert [statuses(cluster, f"{bucket}/{key}")[0] for key in ("app/data", "staff/a")] == [403, 403]
 
 
+@pytest.mark.parametrize("versioning", [None, "enabled"])
+def test_s3_write_of_a_rule_file_leaves_no_object_without_its_guard(cluster, s3: Api, versioning) -> None:
+    bucket, key = s3.bucket, "staff/_headers"
+    cluster.admin.set_bucket(bucket, public=True, is_site=True, versioning=versioning)
+    for name, content in {"staff/a": b"a", "other": b"/*\n  X-A: 1", key: PASSWORD}.items():
+        s3.put(name, content)
+
+    def multipart() -> None:
+        upload = {"Key": key, "UploadId": s3.create_multipart_upload(Key=key)["UploadId"]}
+        part = {"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=b"#")["ETag"]}
+        s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]})
+
+    for write in (
+        lambda: s3.put(key, b""),
+        lambda: s3.copy_object(Key=key, CopySource={"Bucket": bucket, "Key": "other"}),
+        lambda: s3.delete_object(Key=key),
+        multipart,
+    ):
+        with pytest.raises(ClientError, match=f"/{bucket}/staff/a"):
+            write()
+    [error] = s3.delete_objects(Delete={"Objects": [{"Key": key}, {"Key": "other"}]})["Errors"]
+    assert (error["Key"], statuses(cluster, f"{bucket}/staff/a")) == (key, (403, 401))
+
+    s3.put(key, b"/*\n  Basic-Auth: bob:other")
+    assert s3.read(key).endswith(b"bob:other")
+    assert "Errors" not in s3.delete_objects(Delete={"Objects": [{"Key": key}, {"Key": "staff/a"}]})
+
+
 def test_the_http_gateway_sends_the_stored_headers(cluster: Cluster, s3: Api) -> None:
     s3.put_bucket_policy(Policy=policy(s3.bucket))
     css = b"body { color: red }\n" * 100

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
+from dws.access.guard_files import can_protect
 from dws.client.download import LocatePages, replaced
 from dws.client.outbox import PutItem
 from dws.errors import NotFound
@@ -30,7 +31,6 @@ from dws.protocol.s3 import ETAG
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.transfers import Source
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import Candidate
 from dws.tenancy.records import ENABLED, Bucket
@@ -40,6 +40,7 @@ from dws.web.base.putting import put_page
 from dws.web.base.transfers.download import Download
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.base.transfers.upload_buffer import UploadBuffer
+from dws.web.s3.context import rule_files
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.web.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
@@ -192,7 +193,7 @@ class Storage:
     # Writes abort if the client has disconnected, so an abandoned request cannot undo a later write.
 
     async def put(
-        self, request: S3Request, name: str, source: Source | UploadBuffer, metadata: Metadata, *,
+        self, request: S3Request, name: str, source: rule_files.Content, metadata: Metadata, *,
         condition: int = ANY, expires: int = 0, lock: ObjectLock | None = None,
         late_pairs: Callable[[], Mapping[str, str]] = dict,
     ) -> Written:  # fmt: skip
@@ -202,6 +203,10 @@ class Storage:
         """
         now = time.time()
         is_object = name.startswith(f"/{request.bucket}/")
+        if is_object and request.settings.is_site and can_protect(name):
+            source = await rule_files.content_of(self.client, source)
+            if error := await rule_files.refusal(self.client, {name: source}):
+                raise error
         size = request.body.check.size if isinstance(source, UploadBuffer) else -1
         # Skipping an identical page would add no version and keep the old time, so that `aws s3 sync` would
         # upload the file every time.

@@ -17,7 +17,7 @@ from urllib.parse import quote, unquote, unquote_to_bytes, urlencode
 from msgspec import Struct
 
 from dws.access import policy
-from dws.access.guard_files import guarded_prefix, may_protect, stage_of
+from dws.access.guard_files import can_protect, guarded_prefix, may_protect, stage_of
 from dws.client.download import Replaced
 from dws.client.local_reads import unlocated
 from dws.errors import Conflict, Locked, NotFound, OverBound, SourceChanged
@@ -25,6 +25,7 @@ from dws.protocol.limits import BATCH_MAX_PAGES, INLINE_MAX_BYTES
 from dws.protocol.messages import ANY, NULL_VERSION, Action, ObjectLock, Record, Span, Step
 from dws.protocol.s3 import ETAG, PART_CHECKSUMS, PART_SIZES
 from dws.tenancy.records import ENABLED
+from dws.web.s3.context import rule_files
 from dws.web.s3.context.request import Result, S3Request, respond_when_done, respond_xml
 from dws.web.s3.context.storage import Storage, open_span
 from dws.web.s3.operations.locks import bypasses_governance, locked_error, sent_lock
@@ -279,6 +280,7 @@ async def delete_object(storage: Storage, request: S3Request) -> None:
     deletion = _Deletion(request.key, request.query.get("versionId"), sent_condition(request.headers))
     await storage.require_bucket(request.bucket, for_writing=True)
     await _prepare(storage, request, deletion)
+    await _keep_needed_guards(storage, request, [deletion])
     await _commit(storage, request, [deletion])
     if deletion.error is not None:
         raise deletion.error
@@ -300,7 +302,7 @@ async def delete_objects(storage: Storage, request: S3Request) -> None:
     await asyncio.gather(*(prepare_waiting() for _ in deletions[:_LOOKUPS_MAX]))
     # If the commit is split, the files that can set passwords must go last.
     ordered = sorted(deletions, key=lambda it: stage_of(f"/{request.bucket}/{it.key}", is_removal=True))
-    _keep_guards(request, ordered, ordered)
+    await _keep_needed_guards(storage, request, ordered)
     await _commit(storage, request, ordered)
     if errors := [it.error for it in deletions if it.error]:
         counts = f"{len(errors):,} of {len(deletions):,}"
@@ -358,6 +360,20 @@ async def _commit(storage: Storage, request: S3Request, deletions: Sequence[_Del
     for deletion in deletions:
         if deletion.step is not None and deletion.step.action is Action.REMOVE:
             deletion.marker_id = marker_id
+
+
+async def _keep_needed_guards(storage: Storage, request: S3Request, deletions: Sequence[_Deletion]) -> None:
+    """Reject the deletion of a site's rule files, if other objects stay that would lose their last guard."""
+    steps = [it.step for it in deletions if it.step] if request.settings.is_site else []
+    removed = set()
+    for step in (it for it in steps if can_protect(it.name)):
+        if (current := await storage.record(step.name)) and step.version in (0, current.version):
+            removed.add(step.name)
+    if removed and (
+        error := await rule_files.refusal(storage.client, {}, removed, {it.name for it in steps})
+    ):
+        for deletion in (it for it in deletions if it.step and it.step.name in removed):
+            deletion.step, deletion.error = None, error
 
 
 def _keep_guards(request: S3Request, decided: Sequence[_Deletion], pending: Sequence[_Deletion]) -> None:
