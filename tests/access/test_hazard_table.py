@@ -376,11 +376,8 @@ CASES = {
     "dropped password": Case("exposure", OPEN, PUBLIC, ANY_CLIENT + EDITS, prepare=releases(LOCKED)),
     "dropped blocking rule": Case("exposure", OPEN, PUBLIC, (*ANY_CLIENT, edit), prepare=releases(BLOCKED)),
     "failed comparison": Case("exposure", OPEN, PUBLIC, ANY_CLIENT, prepare=damaged),
-    "rule without *": Case(
-        "no-effect", OPEN | {"_headers": RULE.replace(b"*", b"")}, PUBLIC, ANY_CLIENT + EDITS
-    ),
     "rule in other case": Case(
-        "no-effect", OPEN | {"_headers": RULE.replace(b"/m", b"/M")}, PUBLIC, ANY_CLIENT
+        "no-effect", OPEN | {"_headers": RULE.replace(b"/m", b"/M")}, PUBLIC, ANY_CLIENT + EDITS
     ),
     "_headers.txt": Case("no-effect", OPEN | {"_headers.txt": RULE}, PUBLIC, ANY_CLIENT + EDITS),
     ".htaccess": Case("no-effect", OPEN | {"members/.htaccess": b"Require valid-user\n"}, PUBLIC, DEPLOYS),
@@ -402,19 +399,19 @@ CASES = {
     "replaced password file": Case(
         "exposure", OPEN | {"_headers": b""}, PUBLIC, UPLOADS, prepare=stored(LOCKED)
     ),
-    "stored rule without *": Case(
+    "stored rule in other case": Case(
         "no-effect",
-        OPEN | {"_headers": RULE.replace(b"*", b"")},
+        OPEN | {"_headers": RULE.replace(b"/m", b"/M")},
         PUBLIC,
         (*PUTS, fsspec_copy),
         prepare=stored(HOME),
     ),
-    "earlier rule without *": Case(
+    "earlier rule in other case": Case(
         "no-effect",
         OPEN,
         PUBLIC,
         tuple(it for it in UPLOADS if it is not mirror_command),
-        prepare=stored({"_headers": RULE.replace(b"*", b"")}),
+        prepare=stored({"_headers": RULE.replace(b"/m", b"/M")}),
     ),
     "stored .htaccess": Case(
         "no-effect", OPEN | {"members/.htaccess": b"Require valid-user\n"}, PUBLIC, PUTS, prepare=stored(HOME)
@@ -626,7 +623,7 @@ def test_only_a_protection_fails_while_a_host_is_away(tmp_path, is_release_run):
                 assert front_end(scene, files, {}) == NOT_IN_FORCE * protects, (name, front_end)
 
 
-@pytest.mark.parametrize("name", ["dropped password", "failed comparison", "rule without *", ".htaccess"])
+@pytest.mark.parametrize("name", ["dropped password", "failed comparison", "rule in other case", ".htaccess"])
 def test_password_setting_removes_the_hazard(shared_cluster, tmp_path, name):
     CASES[name].prepare(scene := Scene(shared_cluster, tmp_path))
     for prefix in (f"{scene.prefix}/members", scene.prefix):
