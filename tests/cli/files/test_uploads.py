@@ -86,7 +86,7 @@ def test_put_passes_conditions_copies_and_timeout_to_the_client(run: Run, client
     assert run("put", "site/a", "--if-absent", "--copies", "3", "--timeout", "7").exit_code == 0
     assert run("put", "site", "--if-absent", "--copies", "3", "--timeout", "7").exit_code == 0
     one, many, _ = ({key: value for key, value in put.items() if key != "pages"} for put in client.puts)
-    assert one.pop("on_progress") and not one.pop("extras")
+    assert one.pop("on_progress") and one.pop("extras") == many.pop("extras") == {}
     assert one == {"conditions": {"/a": ABSENT}, "modified": {"/a": 1000.0}, "copies": 3, "timeout_s": 7.0}
     assert many == {"if_absent": True, "copies": 3, "timeout_s": 7.0}
 
