@@ -183,8 +183,9 @@ class GuardReview:
                 for it in each.places(pattern, self._proxy_paths)
             }
         )
-        # Unless a site is deployed or its domain moves, the next upload may arrive at any guarded path.
-        by_files = (it for it in lost if lost[it] and self._folder_of(it) in self._by_files)
+        # Unless a site is deployed, or its domain moves or ends, an upload may soon fill a guarded path.
+        only_ends = all(it.host and it.action == REMOVE for it in self._changes)
+        by_files = (it for it in lost if lost[it] and (only_ends or self._folder_of(it) in self._by_files))
         for place in [it for it in by_files if not is_real(it, lost_at)]:
             del lost[place]
 

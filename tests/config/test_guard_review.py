@@ -268,6 +268,8 @@ def test_removed_domain_does_not_leave_a_public_folder_without_its_refusals(stor
     stored_files.update({"/shop/_redirects": b"/admin /404.html 404!", "/shop/admin/a.pdf": b""})
     assert not review([SHOP], [gone(SHOP)])[0].hazards
     assert LOSES in review([SHOP, PUBLIC], [gone(SHOP)])[0].hazards[0].text
+    del stored_files["/shop/admin/a.pdf"]
+    assert not review([SHOP, PUBLIC], [gone(SHOP)])[0].hazards
 
 
 def test_empty_path_among_stored_files_keeps_its_guard(stored_files):
