@@ -7,8 +7,15 @@ from typing import Final, Self
 
 from msgspec import Struct
 
-from dws.access.basic_auth import AuthFiles, AuthRule, file_rule_for, url_paths_of
-from dws.access.password_settings import Password, combined, passwords_for, setting_among, setting_for
+from dws.access.basic_auth import AuthFiles, AuthRule, Passwords, file_rule_for, url_paths_of
+from dws.access.password_settings import (
+    Password,
+    Protection,
+    combined,
+    passwords_for,
+    setting_among,
+    setting_for,
+)
 from dws.access.path_patterns import Pattern
 from dws.access.visibility import is_closed, visibility
 from dws.access.visitors import Networks, parse_rate
@@ -121,6 +128,8 @@ class Guards:
         """Every reading of the request's path, and the paths of the files that the response reveals."""
         self.passwords: list[Password] = []
         """The passwords of commands and files, including those that a rule replaces."""
+        self.rule_files: set[Passwords] = set()
+        """The passwords of all rule files above the names, whatever their paths."""
         self.blocks: list[Block] = []
         self.site_refusal = ""
         """The line of a site's `_redirects` file that refuses the request, or ""."""
@@ -174,9 +183,11 @@ class Guards:
         guards, asked = guards_of_rules(self.rules), {it.source for it in self._asking}
         return tuple(it for it in guards if type(it) is not Password or it.source in asked)
 
-    def known_passwords(self) -> list[Password]:
-        """Return the passwords that a browser may send, which it also does on an exempt path."""
-        return [*self.passwords, *(it for it in guards_of_rules(self.rules) if type(it) is Password)]
+    def known_passwords(self) -> list[Protection]:
+        """Return the passwords that a browser may send, which it also does on paths that need none."""
+        own = (*self.passwords, *(it for it in guards_of_rules(self.rules) if type(it) is Password))
+        of_files = (rule for it in self.rule_files for rule in it.folders.values())
+        return list(dict.fromkeys((*(it.protection for it in own), *of_files)))
 
     def _is_replaced(self, password: Password) -> bool:
         """Return True if rules take the place of a password for every reading and every file.
@@ -223,6 +234,7 @@ class Guards:
 
     def cover(self, name: str, auth: AuthFiles, is_preview: bool = False, *, is_sent: bool = False) -> None:
         """Reveal a name, and add its passwords and rules."""
+        self.rule_files.update(auth.values())
         if self._table.rules.all:
             self.add_paths(*url_paths_of(name.removeprefix(self._table.root)))
         # A request has only one Authorization header, so the operator's token overrides the site's password.

@@ -197,7 +197,9 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
     matching = table.rules.matching(visit.path, visit.unmet) if table.rules.has_headers else ()
     header_rules = tuple(it for it, _ in matching if it.rule.has_headers)
     vary = table.rules.deciding_headers(matcher.guards.paths)
-    own = [it.protection for it in matcher.guards.known_passwords()]
+    if visit.is_previewing and type(action) is Forward and table.has_folder:
+        matcher.guards.rule_files.update((yield Find(table.root, "/")).auth.values())
+    own = matcher.guards.known_passwords() if type(action) is Forward or guards else []
     if visit.is_previewing and (setting := setting_for(table.config, table.root + visit.path, True)):
         own.append(setting)
     protections, withheld = matcher.guards.protections(), matcher.guards.withheld[1]

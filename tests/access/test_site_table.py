@@ -131,18 +131,11 @@ def state_rows(url, state, links, credentials, *, without=()):
 
 
 def expected_proxy_rows():
-    """Yield the table's rows for a domain, without the credentials that a proxy withholds."""
+    """Yield the table's rows for a domain. A proxy gets the same as an app."""
     lines = Path(__file__).with_name("site_table.txt").read_text("utf-8").splitlines()
-    columns, *rows = (re.split(" {2,}", line) for line in lines)
-    for row in rows:
-        state, label, anonymous = row[:3]
-        if state == "outage" or (state == "domain" and not label.startswith("gateway")):
-            cells = [
-                it.replace("+token", "") if name in KEYS else it
-                for name, it in zip(columns, row, strict=True)
-            ]
-            # If an anonymous visitor gets 401, the password is one that dws has asked for.
-            yield [it.replace("+password", "") for it in cells] if anonymous == "401" else cells
+    for row in (re.split(" {2,}", line) for line in lines[1:]):
+        if row[0] == "outage" or (row[0] == "domain" and not row[1].startswith("gateway")):
+            yield row
 
 
 @pytest.mark.parametrize("flags", [(), ("--group", "a", "--hash-by", "header:host")], ids=["plain", "group"])

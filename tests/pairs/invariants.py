@@ -90,8 +90,7 @@ def nothing_is_lost(cluster: FaultyCluster, model: Model) -> None:
             assert reply.body == page.body, f"the preview answers {reply.status} {reply.body} for {page}"
         if cluster.has_app(bucket.name) and not bucket.is_removed:
             reply = answer_to(partial(visit, cluster, bucket, APP_PATH))
-            expected = BACKEND if bucket.has_visitors else BACKEND + b"+token"
-            assert reply.body.removesuffix(b"+password") == expected, f"the app answers {reply.body}"
+            assert reply.body.removesuffix(b"+password") == BACKEND, f"the app answers {reply.body}"
 
 
 def link_gives_only_what_was_shared(cluster: FaultyCluster, model: Model) -> None:

@@ -177,7 +177,7 @@ def test_folder_names_the_domains_that_publish_it(cluster):
 def test_objects_grant_cannot_remove_the_passwords_of_a_site(client, bucket, api_with):
     client.set_bucket(bucket, is_site=True)
     client.put({f"{bucket}f": SECRET})
-    moment = {"path": bucket, "to": time.time()}
+    moment = {"path": bucket, "to": time.time(), "allow_public": True}
     client.put({f"{bucket}_headers": b"/*\n  Basic-Auth: user:password\n"})
     api = api_with(objects=[bucket])
     assert api.send("POST", "undo", **moment, plan=api.ok("GET", "undo", **moment)["plan"]).status == 403

@@ -209,7 +209,7 @@ def test_uploads_wait_until_their_folders_password_file_is_stored(
 
 def test_folder_is_reviewed_as_a_whole_before_any_file_is_stored(signed_in, client, bucket, tmp_path):
     client.set_bucket(bucket, public=True, is_site=True)
-    files = {"site/_headers": b"/staff/\n  Basic-Auth: ann:one\n", "site/staff/pay.csv": b"1"}
+    files = {"site/_headers": b"/Staff/*\n  Basic-Auth: ann:one\n", "site/staff/pay.csv": b"1"}
     files["site/z.db"] = b"SQLite format 3\0"
     signed_in.go("files", path=bucket)
     signed_in.drop(tree(tmp_path / "local", files) / "site")
