@@ -116,7 +116,7 @@ def test_every_activation_asks_before_it_publishes_protected_pages(shop: Shop):
     ):
         with pytest.raises(dws.Unsafe):
             activate()
-        assert "anyone can read" in shop.told.pop() and site.state().shown == 1
+        assert "lacks the password" in shop.told.pop() and site.state().shown == 1
 
 
 @pytest.mark.parametrize("way_back", ["undo", "undo to pages", "restore"])
@@ -283,8 +283,8 @@ def test_only_content_that_becomes_public_counts_as_losing_a_stored_password(sho
 
 @pytest.mark.parametrize("command", ["put", "deploy"])
 @both_transports_in_release
-def test_upload_names_a_password_that_lacks_its_wildcard(shop: Shop, command: str):
-    tree = shop.tree("one", {"team/a": b"a"} | locked("new", "/team"))
+def test_upload_names_a_password_in_another_letter_case(shop: Shop, command: str):
+    tree = shop.tree("one", {"team/a": b"a"} | locked("new", "/Team/*"))
     assert "path as /team/*" in shop.cluster.command(command, tree, "--to", shop.prefix, check=False).stderr
 
 
@@ -392,7 +392,7 @@ def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop
     assert "serves them over S3" in shop.told[-1]
     shop.cluster.admin.put({f"{shop.prefix}/hidden": b"b"})
     refusal = Shell(shop.cluster)(f"rm -ry --releases {shop.prefix}/_dws-releases", 8).stderr
-    assert f"such as: {shop.prefix}/hidden, {shop.prefix}/in/a; pass --allow-public" in refusal
+    assert f"such as: {shop.prefix}/hidden, {shop.prefix}/in/a;" in refusal and "--allow-public" in refusal
     told = Shell(shop.cluster)(f"rollback {shop.prefix}").stderr
     assert re.search(f"publishes 1 file.* such as {shop.prefix}/hidden", told)
 

@@ -18,16 +18,17 @@ UPSTREAM = "localhost:9"
 @pytest.fixture
 def host(client, bucket):
     """Return a site's domain with an alias, a rule's password, and proxies in rules and in a record."""
-    host = f"{bucket[1:-1]}.test"
+    # A password of one site must not concern the upstream of another.
+    host, upstream = f"{bucket[1:-1]}.test", UPSTREAM + bucket[:-1]
     client.put({f"{bucket}index.html": b"home"})
     client.add_domain(host, to=bucket)
     rules = [
         dws.Rule(path="/staff/*", passwords={"<b>ann": new_hash("sesame")}),
-        dws.Rule(path="/api/*", methods=("POST",), proxy=(UPSTREAM,), request_headers={"X-Key": "sesame"}),
-        dws.Rule(path="/api/*", proxy=(f"{UPSTREAM}/v2",)),
+        dws.Rule(path="/api/*", methods=("POST",), proxy=(upstream,), request_headers={"X-Key": "sesame"}),
+        dws.Rule(path="/api/*", proxy=(f"{upstream}/v2",)),
     ]
     client.set_domain(host, rules=rules, aliases=[f"www.{host}"])
-    client.add_proxy(f"{host}/cart", [UPSTREAM])
+    client.add_proxy(f"{host}/cart", [upstream])
     return host
 
 
@@ -101,14 +102,14 @@ def test_dialogs_show_what_a_removal_takes_with_it(console, cluster, client, buc
 
     console.click(f"{host}/api#2")
     console.click("Remove proxy")
-    console.sees(f'{UPSTREAM}/v2"]')
+    console.sees(f'{UPSTREAM}{bucket}v2"]')
     console.photograph("remove-proxy")
     console.confirm("Remove")
     console.sees(f"Removed the proxy {host}/api#2")
     assert console.command() == ["dws", "proxy", "rm", f"{host}/api#2"]
 
     for aliases in ([f"www.only.{host}"], []):
-        client.add_proxy(f"only.{host}", [UPSTREAM])
+        client.add_proxy(f"only.{host}", [f"{UPSTREAM}/only"])
         client.set_domain(f"only.{host}", aliases=aliases)
         console.go("proxies", name=f"only.{host}")
         console.click("Remove proxy")
