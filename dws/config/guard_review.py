@@ -19,7 +19,7 @@ from dws.errors import ErrorReason
 from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, NAMED_MAX, Hazard, exposure
 from dws.primitives.printable import shell_word
 from dws.protocol.names import folders_above
-from dws.routing.actions import Forward
+from dws.routing.actions import Forward, Respond
 from dws.routing.proxies import proxies_of
 from dws.routing.shared_upstreams import Pair, open_doors, pairs_by_port, rule_of, share_upstream
 from dws.routing.survey import Place, Survey, closures, exempt_paths, losses, open_way, was_open
@@ -167,7 +167,7 @@ class GuardReview:
 
         def lost_at(places: Iterable[Place]) -> dict[Place, bool]:
             found = losses(before.readers, guarded.readers, after.readers, places)
-            return {it: type(way.action) is not Forward for it, way in found.items()}
+            return {it: type(way.action) not in (Forward, Respond) for it, way in found.items()}
 
         # A password of a folder holds at every address, so it closes none.
         patterns = after.guarded_patterns(self._roots, with_passwords=False)

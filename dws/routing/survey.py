@@ -18,7 +18,7 @@ from dws.access.path_patterns import common_pattern
 from dws.access.public_access import PublicAccess
 from dws.protocol.addresses import url_path
 from dws.protocol.names import folders_above
-from dws.routing.actions import Forward
+from dws.routing.actions import Forward, Respond
 from dws.routing.readers import Readers, Way
 from dws.routing.withholding import HIDDEN_FILE, is_marked
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
@@ -149,10 +149,11 @@ def losses(present: Readers, before: Readers, after: Readers, places: Iterable[P
     """
     found = {}
     for place in places:
-        if place.host == CONSOLE_DOMAIN:
-            # The console answers every path, with or without this domain.
-            was, now = (it.way(place.host, place.sample) for it in (before, after))
-            if was.guards and not (_exists(after, place.host) and now.guards):
+        was, now = (it.way(place.host, place.sample) for it in (before, after))
+        # The console answers every path, with or without its domain. A fixed response may be a secret too.
+        is_fixed = all(type(it.action) is Respond and it.action.status < 400 for it in (was, now))
+        if (is_fixed or place.host == CONSOLE_DOMAIN) and was.guards:
+            if not (_exists(after, place.host) and now.guards):
                 found[place] = now
         methods = {"GET", "POST"}.union(*(it.rule.methods for it in before.table(place.host).rules.all))
         for method in sorted(methods) if _exists(after, place.host) else ():

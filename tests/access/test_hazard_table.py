@@ -507,7 +507,7 @@ def test_file_under_a_rule_of_its_domain_is_moved_and_copied_only_below_a_guard(
     assert reason_of(lambda: fs.mv(f"/{name}/hr/mv", f"/{name}/team/pay", **PUBLIC)) == ""
 
 
-def test_exemption_from_a_password_needs_consent(shared_cluster):
+def test_exemption_from_a_password_needs_consent_only_if_it_lifts_all_of_it(shared_cluster):
     admin, name = shared_cluster.admin, shared_cluster.bucket(public=False)
     admin.put({f"/{name}/hook": b"hook", f"/{name}/a": b"a"})
     admin.set_password(name, "ann", "sesame")
@@ -517,8 +517,10 @@ def test_exemption_from_a_password_needs_consent(shared_cluster):
         paths = ("/hook", "/a", "/a/../hook", "/hook", "/HOOK")
         return [fetch(shared_cluster.gateway + it, headers={"Host": host}).status for it in paths]
 
-    assert reason_of(lambda: admin.set_domain(host, rules=rules)) == "exposure" and statuses() == [401] * 5
-    admin.set_domain(host, rules=rules, **PUBLIC)
+    everything = [dws.Rule(no_password=True)]
+    assert reason_of(lambda: admin.set_domain(host, rules=everything)) == "exposure"
+    assert statuses() == [401] * 5
+    admin.set_domain(host, rules=rules)
     assert statuses() == [200, 401, 401, 200, 401]
 
 

@@ -148,6 +148,7 @@ HARMFUL = {
     "a public bucket in a later step": ([gone(shop(OFFICE))], [PUBLIC], LOSES),
     "a return after a pruned password": ([gone(SHOP), gone(LOCK)], [SHOP], LOSES),
     "an upstream in a later step": ([gone(app("b.test", OFFICE, APP))], [app("c.test", APP)], LOSES),
+    "no guard of a fixed response": ([shop(replace(OFFICE, respond=200))], [shop(Rule(respond=200))], LOSES),
     "no password": ([SHOP, LOCK], [gone(LOCK)], LOSES),
     "a narrower path": ([shop(OFFICE)], [shop(replace(OFFICE, path="/admin/a/*"))], LOSES),
     "fewer methods": (
