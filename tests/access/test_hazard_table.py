@@ -625,7 +625,7 @@ def test_only_a_protection_fails_while_a_host_is_away(tmp_path, is_release_run):
                 assert front_end(scene, files, {}) == NOT_IN_FORCE * protects, (name, front_end)
 
 
-@pytest.mark.parametrize("name", ["dropped password", "failed comparison", "rule in other case", ".htaccess"])
+@pytest.mark.parametrize("name", ["dropped password", "failed comparison", "_headers.txt", ".htaccess"])
 def test_password_setting_removes_the_hazard(shared_cluster, tmp_path, name):
     CASES[name].prepare(scene := Scene(shared_cluster, tmp_path))
     for prefix in (f"{scene.prefix}/members", scene.prefix):
