@@ -93,7 +93,8 @@ def test_forms_keep_the_groups_and_the_base_path_of_upstreams(console, cluster, 
 
         [host] = {it.upstream.host_name for each in client.proxies() for it in each.upstreams}
         console.click(f"Remove {west} on {host}")
-        console.confirm("Remove")
+        console.confirm("Replace")
+        until(lambda: not console.all("dialog"), "the dialog is closed")
         console.click(f"Replace {east} on {host}")
         assert console.control("upstreams").get_property("value") == east
         console.confirm("Replace")

@@ -46,16 +46,21 @@ function changeDialog(title, {name, seen}, {parameters, flags, ...dialog}) {
   });
 }
 
-function upstreamsDialog(proxy, hosts, {replaces = false} = {}) {
-  const form = upstreamsForm(hosts, replaces ? upstreamAddress(proxy.upstreams[0], proxy) : "");
-  changeDialog(`${replaces ? "Replace the upstream of" : "Add upstreams to"} ${proxy.name}`, proxy, {
+// With `kept`, the dialog replaces all upstreams, and suggests those.
+function upstreamsDialog(proxy, hosts, kept = null) {
+  const replaces = kept !== null;
+  const form = upstreamsForm(hosts, [...new Set(kept?.map(each => upstreamAddress(each, proxy)))].join(" "));
+  changeDialog(`${replaces ? "Replace the upstreams of" : "Add upstreams to"} ${proxy.name}`, proxy, {
     body: form.body, submit: replaces ? "Replace" : "Add",
     parameters: () => ({[replaces ? "upstreams" : "add"]: form.upstreams(), on: form.on()}),
     flags: () => [replaces ? form.upstreams() : flagsFor("--add", form.upstreams()), flagsFor("--on", form.on())],
   });
 }
 
-function removeUpstreamDialog(proxy, upstream) {
+function removeUpstreamDialog(proxy, upstream, hosts) {
+  const others = proxy.upstreams.filter(each => each !== upstream);
+  // A group's accounts move to the other groups only if all remaining upstreams are named.
+  if (upstream.group && others.every(each => each.group !== upstream.group)) return upstreamsDialog(proxy, hosts, others);
   const on = upstream.host ? [upstream.host] : [], address = upstreamAddress(upstream, proxy);
   changeDialog("Remove this upstream?", proxy, {
     body: el("p", {class: "text"}, `${upstreamLabel(upstream, proxy)} will get no more requests.`), submit: "Remove", isDestructive: true,
@@ -66,8 +71,8 @@ function removeUpstreamDialog(proxy, upstream) {
 function upstreamsCard(proxy, hosts) {
   const row = each => [
     text(upstreamLabel(each, proxy)), statePill(each), each.text && text(each.text),
-    actions(proxy.upstreams.length > 1 ? button("Remove", () => removeUpstreamDialog(proxy, each), "quiet red", upstreamLabel(each, proxy))
-      : button("Replace", () => upstreamsDialog(proxy, hosts, {replaces: true}), "quiet", upstreamLabel(each, proxy))),
+    actions(proxy.upstreams.length > 1 ? button("Remove", () => removeUpstreamDialog(proxy, each, hosts), "quiet red", upstreamLabel(each, proxy))
+      : button("Replace", () => upstreamsDialog(proxy, hosts, proxy.upstreams), "quiet", upstreamLabel(each, proxy))),
   ];
   return card("Upstreams", button("Add upstream", () => upstreamsDialog(proxy, hosts)),
     table(["Upstream", "State", ["Details", "over"], BUTTONS], proxy.upstreams.map(row)));
