@@ -158,7 +158,9 @@ def losses(present: Readers, before: Readers, after: Readers, places: Iterable[P
         methods = {"GET", "POST"}.union(*(it.rule.methods for it in before.table(place.host).rules.all))
         for method in sorted(methods) if _exists(after, place.host) else ():
             if (way := open_way(after, place, method)) and _was_guarded(before, after, way, method):
-                if not was_open(present, after, place, method):
+                # A name that returns needs its guards, even if its new folder is open at another address.
+                returns = _exists(before, place.host) and not _exists(present, place.host)
+                if returns or not was_open(present, after, place, method):
                     found[place] = way
     return found
 
