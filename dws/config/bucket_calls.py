@@ -109,9 +109,10 @@ class BucketCalls(ConfigCalls):
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, asked, world.config.buckets, world.now)
         consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)
-        if (wanted := setting_change(world, bucket)).action == KEEP and public is False:
-            # A restore replaces default settings, unless the audit log shows that they were chosen.
-            wanted = wanted._replace(action=CHANGE, entry=entry("bucket set", name, "private"))
+        if (wanted := setting_change(world, bucket)).action == KEEP and public is not None:
+            # A restore and a rebuilt catalog both need to see that the owner has chosen this visibility.
+            logged = entry("bucket set", name, "public" if public else "private")
+            wanted = wanted._replace(action=CHANGE, entry=logged)
         await change(self, world, [wanted], by, consent)
         return bucket
 

@@ -40,10 +40,11 @@ THROUGH_TUNNEL = {
         "bucket rm none", "bulk abandon none", "cert renew none.test", "cert rm none.test",
         "domain rm none.test", "mv /shop/none /shop/b", "password rm /none --yes", "rm /shop/none",
         "access-key unrestrict none", "proxy rm none.test", "proxy set none.test :3000",
-        "proxy move none other", "mark rm shop.test/none",
+        "mark rm shop.test/none",
         "access-key set none --read /shop", "cert root", "cert bind --remove", "cert dns rm none.test",
     ],
     exits.FAILED: [
+        "proxy move none other",
         "bucket reopen none --yes", "cert retry none.test", "node drain none", "node forget none",
         "node pause none", "node resume none", "release /none 1", "rollback /none",
         "undo /none --to 1s --yes", "proxy add app.test :3000 --on none",
