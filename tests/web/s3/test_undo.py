@@ -50,6 +50,6 @@ def test_if_modified_since_returns_the_restored_page_after_undo(cluster: Cluster
 
 def test_bulk_deletion_keeps_the_password_of_an_object_that_stays(s3: Api) -> None:
     for key in ("d/_headers", "d/a", "e/_headers"):
-        s3.put(key)
+        s3.put(key, b"/*\n  Basic-Auth: ann:secret")
     objects = [{"Key": "d/_headers"}, {"Key": "d/a", "ETag": '"other"'}, {"Key": "e/_headers"}]
     assert [it["Key"] for it in s3.delete_objects(Delete={"Objects": objects})["Deleted"]] == ["e/_headers"]
