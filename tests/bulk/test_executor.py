@@ -59,11 +59,13 @@ def test_undo_publishes_only_what_was_public_when_it_was_removed(shared_cluster,
 )
 def test_fsspec_neither_moves_nor_silently_uncovers_a_protected_file(shared_cluster, fs, guard, rules):
     folder = f"/{shared_cluster.bucket(public=True, is_site=True)}/"
+    # A stored `_redirects` file applies only at the root of a domain.
+    shared_cluster.admin.add_domain(f"{folder[1:-1]}.test", to=folder)
     fs.pipe({folder + guard: rules, f"{folder}a/1": b"1", f"{folder}a/2": b"2"})
     with pytest.raises(PermissionError, match="allow_public"):
         fs.mv(f"{folder}a", f"{folder}b", recursive=True)
     fs.mv(f"{folder}a/1", f"{folder}1", allow_public=True)
-    with pytest.raises(PermissionError, match=f"{folder}a/2; pass allow_public"):
+    with pytest.raises(PermissionError, match=f"{folder}a/2; .* pass allow_public"):
         fs.rm(folder + guard)
     assert fs.exists(folder + guard)
     fs.rm(folder + guard, allow_public=True)

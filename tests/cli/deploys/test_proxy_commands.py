@@ -43,7 +43,7 @@ def test_proxy_is_added_changed_protected_and_removed(shared_cluster, upstream, 
         listing = run(*command.split()).stdout
         assert upstream in listing and "secret" not in listing
 
-    # The gateway refuses the cluster's own ports, and the client then undoes its change.
+    # The cluster's own ports are refused before anything is written.
     own_port = urlsplit(shared_cluster.gateway).netloc
     for words in (("set", name, own_port, "--no-error-page"), ("add", f"new.{name}", own_port)):
         assert "belongs to dws itself" in run("proxy", *words, check=False).stderr
@@ -55,7 +55,7 @@ def test_proxy_is_added_changed_protected_and_removed(shared_cluster, upstream, 
     for target in (name, f"{name}/admin"):
         run("password", "rm", target, "--yes")
     actions = [it.action for it in admin.audit_log() if it.target == name]
-    assert actions == ["proxy add", *["proxy set"] * 3, "proxy rm"]
+    assert actions == ["proxy add", "proxy set", "proxy rm"]
 
 
 def test_deploy_key_does_not_see_the_paths_of_a_proxy_in_the_log(shared_cluster, upstream):
