@@ -155,10 +155,10 @@ class GuardReview:
         before, guarded, after = surveys = [Survey(config, files, self._apps) for config, files in states]
 
         def is_real(place: Place, find: Callable[[Iterable[Place]], object]) -> bool:
-            listed = next(filter(None, map(names.get, folders_above(self._folder_of(place)))), None)
+            root = after.readers.table(place.host).root
+            listed = next(filter(None, map(names.get, folders_above(root + place.pattern))), None)
             if listed is None:
                 return True
-            root = after.readers.table(place.host).root
             paths = (it[len(root) :] for it in listed if it.startswith(f"{root}/"))
             return any(find([Place(place.host, it)]) for it in paths if _covers(place, it))
 

@@ -369,11 +369,15 @@ async def _keep_needed_guards(storage: Storage, request: S3Request, deletions: S
     for step in (it for it in steps if can_protect(it.name)):
         if (current := await storage.record(step.name)) and step.version in (0, current.version):
             removed.add(step.name)
-    if removed and (
-        error := await rule_files.refusal(storage.client, {}, removed, {it.name for it in steps})
-    ):
-        for deletion in (it for it in deletions if it.step and it.step.name in removed):
-            deletion.step, deletion.error = None, error
+    leaving, accepted = {it.name for it in steps}, set[str]()
+    if not (removed and await rule_files.refusal(storage.client, {}, removed, leaving)):
+        return
+    for deletion in deletions:
+        if deletion.step and (name := deletion.step.name) in removed:
+            if error := await rule_files.refusal(storage.client, {}, accepted | {name}, leaving):
+                deletion.step, deletion.error = None, error
+            else:
+                accepted.add(name)
 
 
 def _keep_guards(request: S3Request, decided: Sequence[_Deletion], pending: Sequence[_Deletion]) -> None:
