@@ -273,9 +273,12 @@ def test_zip_that_fails_midway_is_a_failed_download(api, client, customer, bucke
                 put(client, bucket, {"b": b"later"})
             else:
                 client.revoke_access_key(customer.key.name)
-            with pytest.raises(http.client.IncompleteRead) as failure:
-                response.read()
-    assert not zipfile.is_zipfile(io.BytesIO(failure.value.partial))
+            # The periodic check of open requests may notice a revoked key first, and reset the connection.
+            received = io.BytesIO()
+            with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
+                while chunk := response.read1(MIB):
+                    received.write(chunk)
+    assert not zipfile.is_zipfile(received)
 
 
 def listed_links(api, **query):
